@@ -469,3 +469,22 @@ fn files_of_deleted_pod_are_not_offered_for_fetching() {
         .assert_stderr_excludes("titan fetch");
     assert_eq!(env.run_titan("clean --json map").single_json_object()["batches"][0]["name"], "map");
 }
+
+#[test]
+fn retry_is_suggested_only_if_it_can_succeed() {
+    let env = TestEnv::new();
+    env.write("data", "");
+    for args in [
+        "--sync -o out -s 'echo {} >out' ::: 1 2",
+        "--sync -o {} touch ::: ../out",
+        "-o out2 cat ::: data",
+        "--memory 9T echo ::: 1",
+    ] {
+        run(&env, "map", args)
+            .assert_exit_code(1)
+            .assert_stderr_contains("a new batch")
+            .assert_stderr_excludes("retry failed");
+    }
+    let mixed_failures = run(&env, "map", "--sync -o {} false ::: ../out out").assert_exit_code(1);
+    mixed_failures.assert_stderr_contains("a new batch").assert_stderr_contains("retry failed");
+}

@@ -21,6 +21,12 @@ pub enum FailureKind {
     CommandNotFound,
     /// The program exists, but cannot be executed.
     CannotStart,
+    /// No host has the resources or labels that the task requests.
+    NoSuitableHost,
+    /// Another task has written the same output.
+    OutputCollision,
+    /// The task failed in the batch that this one continues.
+    Inherited,
     /// Any other failure, such as a nonzero exit code.
     Other,
 }
@@ -51,6 +57,12 @@ impl FailureReason {
             FailureKind::CommandNotFound
         } else if message.contains("cannot start ") {
             FailureKind::CannotStart
+        } else if message.starts_with("no host meets ") {
+            FailureKind::NoSuitableHost
+        } else if message.contains(" was already written by task ") {
+            FailureKind::OutputCollision
+        } else if message.starts_with("skipped: ") {
+            FailureKind::Inherited
         } else {
             FailureKind::Other
         };

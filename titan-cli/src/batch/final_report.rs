@@ -10,12 +10,11 @@ use titan_engine::outcome::BatchOutcome;
 use titan_engine::summary::RunSummary;
 use titan_engine::tally::HostTally;
 use titan_lifecycle::scripts;
-use titan_proto::failure::FailureKind;
 use titan_spec::batch::BatchKind;
 use titan_store::history::HistoryReader;
 use titan_store::saved_pipe::{IncompleteInputNotice, SavedPipe};
 
-use super::{TerminalPresenter, missing_file_hint};
+use super::TerminalPresenter;
 use crate::background;
 use crate::progress::summary::SummaryFormatter;
 
@@ -155,7 +154,9 @@ impl FinalReport<'_> {
             self.seal_incomplete_input().filter(|_| !is_unsplittable).unwrap_or_else(|| {
                 // Values from a pipe are saved with the batch, so the user cannot correct them and resume.
                 let fix = match saved_pipe {
-                    Some(_) if is_unsplittable => "correct the input, and pass it to a new 'titan map'".to_owned(),
+                    Some(_) if is_unsplittable => {
+                        "correct the input or the options, and run a new 'titan map'".to_owned()
+                    }
                     Some(_) => "pass the remaining values to a new 'titan map'".to_owned(),
                     None => format!("fix the problem, then run: {}", self.presenter.format_command("resume")),
                 };
@@ -212,61 +213,6 @@ impl FinalReport<'_> {
         let bash_hint = batch.jobs.iter().find_map(|job| scripts::suggest_bash(batch, job, &lines.join("\n")));
         lines.extend(bash_hint.map(|hint| format!("  hint: {hint}")));
         progress.print_always(&lines.join("\n"));
-    }
-
-    /// Returns hints on how to inspect and retry failed tasks, or an empty string if no task has failed.
-    fn format_next_steps(&self) -> String {
-        let TerminalPresenter { batch, progress, .. } = self.presenter;
-        let tally = self.summary.tally;
-        let first_failed_task = tally
-            .failure_groups
-            .as_slice()
-            .iter()
-            .find(|group| !group.is_cancelled())
-            .and_then(|group| group.tasks.iter().min());
-        let Some(task) = first_failed_task
-            .filter(|_| matches!(self.summary.outcome, BatchOutcome::TasksFailed | BatchOutcome::Cancelled))
-        else {
-            return String::new();
-        };
-        let retry_hint = match self.run_report.is_cancelled() {
-            true => String::new(),
-            false => {
-                format!("\n  retry failed tasks with: {}", self.presenter.format_command(&self.retry_subcommand()))
-            }
-        };
-        let suggestion = tally.failure_groups.as_slice().iter().find_map(|group| {
-            let job = batch.jobs.get(group.tasks.first()?.job.0 as usize)?;
-            let example = progress.failure_examples.get(&group.reason)?;
-            scripts::suggest_bash(batch, job, &format!("{}\n{}", group.reason, example.stderr))
-                .or_else(|| missing_file_hint::suggest(batch, job, &example))
-        });
-        let hint = suggestion.map(|hint| format!("\n  hint: {hint}")).unwrap_or_default();
-        // The tasks of a kernel print nothing.
-        if batch.kind == BatchKind::Kernel {
-            return hint + &retry_hint;
-        }
-        let logs_command = self.presenter.format_command("logs");
-        format!("{hint}\n  show a task's output with: {logs_command} {}{retry_hint}", self.summary.naming.id(*task))
-    }
-
-    /// Returns the subcommand that retries the failed tasks. It doubles any limit that they have exceeded.
-    fn retry_subcommand(&self) -> String {
-        let jobs_with = |kind: FailureKind| {
-            let groups = self.summary.tally.failure_groups.as_slice().iter();
-            let tasks = groups.filter(move |group| group.reason.kind() == kind).flat_map(|group| &group.tasks);
-            tasks
-                .filter_map(|task| self.presenter.batch.jobs.get(task.job.0 as usize))
-                .filter(|job| job.service.is_none())
-        };
-        let mut subcommand = "resume --retry-failed".to_owned();
-        if let Some(timeout) = jobs_with(FailureKind::TimedOut).filter_map(|job| job.timeout).max() {
-            subcommand += &format!(" --timeout {}s", (timeout.as_secs_f64() * 2.0).ceil());
-        }
-        if let Some(bytes) = jobs_with(FailureKind::MemoryLimitExceeded).map(|job| job.request.memory_bytes).max() {
-            subcommand += &format!(" --memory {}M", bytes.div_ceil(1 << 20) * 2);
-        }
-        subcommand
     }
 
     /// If the values saved from a pipe may be incomplete, stops saving more and returns a notice on how to continue.

@@ -1,12 +1,13 @@
 //! Presents a running batch on the terminal: its progress, task output and summary.
 //!
 //! - [`command_line`] formats the command line that is stored with a batch.
-//! - [`final_report`] prints the messages at the end of a run.
+//! - [`final_report`] prints the messages at the end of a run, and [`next_steps`] the hints after a failure.
 //! - [`missing_file_hint`] suggests a fix if a task failed because a local file was not uploaded.
 
 pub(crate) mod command_line;
 mod final_report;
 mod missing_file_hint;
+mod next_steps;
 
 use std::io;
 

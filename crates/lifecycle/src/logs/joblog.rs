@@ -101,7 +101,7 @@ fn exit_code_and_signal(outcome: &TaskOutcome) -> (i32, i32) {
         _ if process.signal.is_some() => 0,
         (Some(FailureKind::CommandNotFound), _) => 127,
         (Some(FailureKind::CannotStart), _) => 126,
-        (Some(FailureKind::MemoryLimitExceeded | FailureKind::Other) | None, _) => -1,
+        _ => -1,
     };
     (exit_code, process.signal.unwrap_or(0))
 }

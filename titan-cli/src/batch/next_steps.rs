@@ -1,0 +1,99 @@
+//! The hints below the summary of a batch with failed tasks. A retry is suggested only if it can succeed.
+
+use titan_engine::outcome::BatchOutcome;
+use titan_engine::tasks::command::task_files;
+use titan_engine::tasks::spec::workdir;
+use titan_lifecycle::scripts;
+use titan_proto::command::TaskWorkdir;
+use titan_proto::failure::{FailureKind, FailureReason};
+use titan_proto::id::TaskId;
+use titan_spec::batch::BatchKind;
+
+use super::final_report::FinalReport;
+use super::{TerminalPresenter, missing_file_hint};
+
+/// What the user can do about a failure.
+#[derive(PartialEq, Eq)]
+enum Remedy {
+    Retry,
+    RetryOnOtherHosts,
+    /// The cause is part of the stored batch. The text says what to change.
+    NewBatch(String),
+}
+
+impl FinalReport<'_> {
+    /// Returns hints on how to inspect and retry failed tasks, or an empty string if no task has failed.
+    pub(super) fn format_next_steps(&self) -> String {
+        if !matches!(self.summary.outcome, BatchOutcome::TasksFailed | BatchOutcome::Cancelled) {
+            return String::new();
+        }
+        let groups = self.summary.tally.failure_groups.as_slice().iter().filter(|group| !group.is_cancelled());
+        let mut failures = groups.filter_map(|group| Some((*group.tasks.iter().min()?, &group.reason)));
+        let remedies: Vec<Remedy> = failures.clone().map(|(task, reason)| self.find_remedy(task, reason)).collect();
+        let mut text = String::new();
+        if let Some(Remedy::NewBatch(hint)) = remedies.iter().find(|remedy| matches!(remedy, Remedy::NewBatch(_))) {
+            text += &format!("\n  hint: {hint}");
+        }
+        let has_run =
+            |reason: &FailureReason| !matches!(reason.kind(), FailureKind::NoSuitableHost | FailureKind::Inherited);
+        // The tasks of a kernel print nothing.
+        if self.presenter.batch.kind != BatchKind::Kernel
+            && let Some((task, _)) = failures.find(|(_, reason)| has_run(reason))
+        {
+            let logs_command = self.presenter.format_command("logs");
+            text += &format!("\n  show a task's output with: {logs_command} {}", self.summary.naming.id(task));
+        }
+        if self.run_report.is_cancelled() {
+            return text;
+        }
+        let retry_command = self.presenter.format_command(&self.retry_subcommand());
+        if remedies.contains(&Remedy::Retry) {
+            text += &format!("\n  retry failed tasks with: {retry_command}");
+        } else if remedies.contains(&Remedy::RetryOnOtherHosts) {
+            text +=
+                &format!("\n  request less in a new batch, or add --hosts with a suitable host to: {retry_command}");
+        }
+        text
+    }
+
+    fn find_remedy(&self, task: TaskId, reason: &FailureReason) -> Remedy {
+        match reason.kind() {
+            FailureKind::NoSuitableHost => Remedy::RetryOnOtherHosts,
+            FailureKind::OutputCollision => {
+                Remedy::NewBatch("give each task its own output with a placeholder, and start a new batch".to_owned())
+            }
+            _ => self.suggest_change_to_job(task, reason).map_or(Remedy::Retry, Remedy::NewBatch),
+        }
+    }
+
+    fn suggest_change_to_job(&self, task: TaskId, reason: &FailureReason) -> Option<String> {
+        let TerminalPresenter { batch, progress, .. } = self.presenter;
+        let job = batch.jobs.get(task.job.0 as usize)?;
+        let example = progress.failure_examples.get(reason)?;
+        let runs_in_scratch = workdir(batch, job) == TaskWorkdir::Scratch;
+        if task_files(job, &example.values, u64::from(example.task_index) + 1, runs_in_scratch).is_err() {
+            return Some("correct the path, and start a new batch".to_owned());
+        }
+        scripts::suggest_bash(batch, job, &format!("{reason}\n{}", example.stderr))
+            .or_else(|| missing_file_hint::suggest(batch, job, &example))
+    }
+
+    /// Returns the subcommand that retries the failed tasks. It doubles any limit that they have exceeded.
+    fn retry_subcommand(&self) -> String {
+        let jobs_with = |kind: FailureKind| {
+            let groups = self.summary.tally.failure_groups.as_slice().iter();
+            let tasks = groups.filter(move |group| group.reason.kind() == kind).flat_map(|group| &group.tasks);
+            tasks
+                .filter_map(|task| self.presenter.batch.jobs.get(task.job.0 as usize))
+                .filter(|job| job.service.is_none())
+        };
+        let mut subcommand = "resume --retry-failed".to_owned();
+        if let Some(timeout) = jobs_with(FailureKind::TimedOut).filter_map(|job| job.timeout).max() {
+            subcommand += &format!(" --timeout {}s", (timeout.as_secs_f64() * 2.0).ceil());
+        }
+        if let Some(bytes) = jobs_with(FailureKind::MemoryLimitExceeded).map(|job| job.request.memory_bytes).max() {
+            subcommand += &format!(" --memory {}M", bytes.div_ceil(1 << 20) * 2);
+        }
+        subcommand
+    }
+}
