@@ -188,3 +188,14 @@ fn check_gives_the_notices_of_a_run() {
     };
     assert_eq!(notices(&check), notices(&env.run_titan("batch b.toml").assert_exit_code(0)));
 }
+
+#[test]
+fn check_reads_the_python_dependency_files() {
+    let env = TestEnv::new();
+    env.write("b.toml", "[[job]]\nname = 'a'\nshell = 'true'\nsync = true\nvenv = true");
+    let check = || env.run_titan("batch --check b.toml").assert_exit_code(0);
+    check().assert_stderr_contains("found no uv.lock");
+    env.write("requirements.txt", "");
+    env.write("pylock.dev.toml", "");
+    check().assert_stderr_contains("pylock.dev.toml");
+}

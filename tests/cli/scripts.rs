@@ -145,3 +145,13 @@ fn bash_task_does_not_read_bashrc_after_an_ssh_login() {
         assert_eq!(env.run_sh(&command).stdout_text(), "job\n");
     }
 }
+
+#[test]
+fn values_from_a_pipe_are_checked_as_they_arrive() {
+    let env = TestEnv::new();
+    let output = env.run_sh(r"printf 'true\necho $RANDOM\necho $RANDOM\n' | $titan map").assert_exit_code(0);
+    assert_eq!(output.stderr.matches("a command uses Bash's").count(), 1, "{}", output.stderr);
+    env.run_sh("echo a,b | $titan map --csv echo {2} 'x{4}'").assert_exit_code(0).assert_stderr_contains("write {4,4}");
+    let output = env.run_sh("echo a,b | $titan map --csv echo {2} 'x{4,4}'").assert_exit_code(0);
+    assert_eq!(output.assert_stderr_excludes("warning").stdout_text(), "b x{4,4}\n");
+}

@@ -162,6 +162,7 @@ fn warnings_report_problems_with_task_files(dir: &Path) {
     std::fs::create_dir("parts").unwrap();
     std::fs::write("parts/old", "").unwrap();
     assert_eq!(run_for_warnings(shell("echo >{}", dir).output("{}"), &["a", "b"]), "");
+    assert!(run_for_warnings(shell("echo {} '[0-9]{4}'", dir), &["a"]).contains("write {4,4}"));
     for (command, expected) in [
         (
             shell(": {}", dir).input("a").output("a"),

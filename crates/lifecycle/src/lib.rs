@@ -19,6 +19,7 @@
 //! - [`reader`] reads a batch's tasks and output, wherever it runs.
 //! - [`inputs`] snapshots the inputs. [`related_batches`] finds other batches of the same file.
 //! - [`kernel`] validates a kernel run, [`output_paths`] the paths that options name, and [`scripts`] shell scripts.
+//!   [`streamed_values`] checks the values that arrive during a run.
 //! - [`environment`] compares the variables of a resume with those of the start. [`limits`] changes its task limits.
 //! - [`initial_allocations`] checks that Slurm accepts the first allocation requests of a detached batch.
 //! - [`agent`] has the entry points for the copies of the program that Titan starts.
@@ -56,6 +57,7 @@ mod resume;
 mod run;
 pub mod scripts;
 mod start;
+mod streamed_values;
 
 pub use cancel::{CancelOutcome, describe_unreachable_hosts};
 pub use error::{LifecycleError, LifecycleStep};

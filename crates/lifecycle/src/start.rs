@@ -7,6 +7,7 @@ use std::sync::Arc;
 use titan_config::Error;
 use titan_engine::run::EngineOptions;
 use titan_manager::journal::RecoveredState;
+use titan_project::python::PythonDependencies;
 use titan_spec::batch::Batch;
 use titan_store::BatchStore;
 use titan_store::specification::{BatchHeader, BatchSpecification};
@@ -17,7 +18,7 @@ use crate::frontend::Frontend;
 use crate::handle::BatchHandle;
 use crate::logs::LogMode;
 use crate::run::{OpenBatch, RunMode};
-use crate::{environment, inputs, kernel, output_paths, related_batches, scripts};
+use crate::{environment, inputs, kernel, output_paths, related_batches, scripts, streamed_values};
 
 #[derive(Default)]
 pub struct StartOptions<'a> {
@@ -61,6 +62,7 @@ impl NewBatch {
             None => (RunMode::New, store.create(&specification, retention)?),
         };
         environment::record(&specification.batch, &directory).map_err(LifecycleError::Write)?;
+        let value_observer = streamed_values::observer(&specification.batch, Arc::clone(&frontend));
         Ok(Self(OpenBatch {
             handle: BatchHandle::new(directory.to_stored(), frontend),
             batch: specification.batch,
@@ -68,7 +70,7 @@ impl NewBatch {
             recovered: RecoveredState::default(),
             mode,
             log_mode: if options.append_to_logs { LogMode::Append } else { LogMode::Replace },
-            engine_options: EngineOptions { reuse: reuse_cache, ..options.engine_options },
+            engine_options: EngineOptions { reuse: reuse_cache, value_observer, ..options.engine_options },
             is_recovery: false,
         }))
     }
@@ -85,6 +87,14 @@ impl NewBatch {
 pub fn check(batch: &Batch, options: &StartOptions<'_>, frontend: &dyn Frontend) -> Result<(), Error> {
     inspect(batch, &BatchStore::locate(options.batch_dir)?, options, frontend)?;
     inputs::describe_without_snapshot(batch, frontend);
+    // The other warnings about the Python environment come from the hosts, while they install it.
+    if batch.jobs.iter().any(|job| job.has_venv) {
+        let warning = PythonDependencies::read(&batch.root)
+            .map_or_else(|error| Some(error.problem), |dependencies| dependencies.unsupported_file_warning());
+        if let Some(warning) = warning {
+            frontend.notice(batch, &format!("warning: {warning}"));
+        }
+    }
     if let Some(note) = scripts::describe_ignored_errors(batch) {
         frontend.notice(batch, &note);
     }

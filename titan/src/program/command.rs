@@ -37,7 +37,8 @@ const TEMPLATE_PARSER: TemplateParser<'static> = TemplateParser {
 ///
 /// Arguments may contain placeholders: `{}` is the value, `{.}` the value without its extension, `{/}` its basename,
 /// `{2}` the task's second value, and `{#}` the task number. If there is no placeholder, the values are appended as the
-/// last arguments.
+/// last arguments. A position that the task lacks is replaced by nothing, so write the regular expression `[0-9]{4}` as
+/// `[0-9]{4,4}`.
 #[derive(Debug, Clone)]
 pub struct Command {
     builder: JobBuilder,

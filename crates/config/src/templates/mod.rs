@@ -220,6 +220,13 @@ impl Template {
         self.selectors().any(|selector| matches!(selector, ValueSelector::At(_) | ValueSelector::FromEnd(_)))
     }
 
+    /// Returns the highest `N` among the placeholders `{N}`.
+    pub fn highest_position(&self) -> Option<usize> {
+        self.selectors()
+            .filter_map(|selector| if let ValueSelector::At(index) = selector { Some(index + 1) } else { None })
+            .max()
+    }
+
     /// Replaces every [`ValueSelector::All`] with `new_selector`.
     pub fn set_multi_value_selector(&mut self, new_selector: ValueSelector) {
         for segment in &mut self.segments {

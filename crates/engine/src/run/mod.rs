@@ -24,8 +24,8 @@ use std::sync::Arc;
 
 use titan_config::Error;
 use titan_config::cluster::{Host, Scheduler};
-use titan_config::values::WarningHandler;
 use titan_config::values::combine::ValueRows;
+use titan_config::values::{WarningHandler, ignore_warnings};
 use titan_launch::{DirectTransport, Transport};
 use titan_manager::journal::{BootId, JobDisplayInfo, JournalEntry, RecoveredState};
 use titan_project::files::InputError;
@@ -70,7 +70,11 @@ pub struct EngineOptions {
     pub input_hashes: Vec<(PathBuf, BlobId)>,
     /// Receives warnings about value lists.
     pub on_warning: WarningHandler,
+    pub value_observer: Option<ValueObserver>,
 }
+
+/// Is called with the values of each task when they are read.
+pub type ValueObserver = Box<dyn FnMut(&[Vec<u8>]) + Send>;
 
 impl Default for EngineOptions {
     fn default() -> Self {
@@ -84,12 +88,9 @@ impl Default for EngineOptions {
             retired_hosts: Vec::new(),
             input_hashes: Vec::new(),
             on_warning: ignore_warnings(),
+            value_observer: None,
         }
     }
-}
-
-fn ignore_warnings() -> WarningHandler {
-    Arc::new(|_: &str| ())
 }
 
 /// A batch that has been restored from its journal and is ready to run.
@@ -136,6 +137,10 @@ impl<'a> PreparedBatch<'a> {
                     None,
                 ),
                 JobValues::Array(_) | JobValues::OnHost(_) => continue,
+            };
+            let source = match prepared.options.value_observer.take() {
+                Some(observer) => source.inspect(observer),
+                None => source,
             };
             prepared.value_sources.push((id, source));
             prepared.total_tasks =

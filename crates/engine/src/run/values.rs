@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use titan_config::Error;
+use titan_config::values::ignore_warnings;
 use titan_config::values::split::InputChunk;
 use titan_manager::ManagerRecord;
 use titan_manager::journal::JournalEntry;
@@ -13,7 +14,7 @@ use titan_store::values;
 use titan_system::now_ms;
 use tokio::sync::mpsc;
 
-use super::{PreparedBatch, ignore_warnings, jobs};
+use super::{PreparedBatch, jobs};
 use crate::tasks::feed::{self, FeedEvent, ValueFeedSource};
 use crate::tasks::spec::{PreparedJob, PreparedTasks};
 

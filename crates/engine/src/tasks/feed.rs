@@ -121,6 +121,16 @@ pub(crate) fn spawn_counter(
 }
 
 impl ValueFeedSource {
+    /// Makes the source call `observer` with each valid row.
+    pub(crate) fn inspect(self, mut observer: impl FnMut(&[Vec<u8>]) + Send + 'static) -> Self {
+        let observe = move |row: Result<Vec<Vec<u8>>, ValuesError>| row.inspect(|values| observer(values));
+        match self {
+            Self::FromStart(rows) => Self::FromStart(Box::new(rows.map(observe))),
+            Self::Continued(rows) => Self::Continued(Box::new(rows.map(observe))),
+            Self::Closed => Self::Closed,
+        }
+    }
+
     /// Returns the values that follow those in the journal, which `fingerprints` identify.
     pub(crate) fn skip_journaled(self, fingerprints: &[ValuesFingerprint]) -> Result<ValueRows, FeedError> {
         match self {

@@ -236,7 +236,7 @@ impl PythonDependencies {
 
     /// Returns a warning about a dependency file that is outdated, or that Titan cannot fully use. For conda, Poetry
     /// and Pipenv, there is none if a `requirements.txt` exists, because the user may have exported their files to it.
-    pub(super) fn unsupported_file_warning(&self) -> Option<String> {
+    pub fn unsupported_file_warning(&self) -> Option<String> {
         if let Some(lock) = &self.pylock {
             return pylock::outdated_warning(lock, &self.dependency_dir, &self.pyproject);
         }

@@ -181,7 +181,7 @@ impl Default for RunSpec {
 
 impl RunSpec {
     /// Returns the templates of the command's arguments or shell script. Empty for a kernel.
-    pub(super) fn templates(&self) -> &[Template] {
+    pub fn templates(&self) -> &[Template] {
         match self {
             Self::Command(args) => args,
             Self::Shell(script) => std::slice::from_ref(script.template()),
