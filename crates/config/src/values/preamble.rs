@@ -19,10 +19,14 @@ pub(super) type NumberedRow = (u64, Vec<u8>, ValueRow);
 pub struct Preamble {
     title: String,
     /// The one-based line number of the real header.
-    pub(super) header_number: u64,
+    header_number: u64,
+    /// The number of rows up to and including the real header. A row may be empty, or have several lines.
+    pub(super) row_count: u64,
+    /// `false` if an ordinary table could look the same, so that it must not be refused.
+    pub(super) is_certain: bool,
     header_line: String,
     /// Whether the real header has more columns than the title.
-    is_header_wider: bool,
+    pub(super) is_header_wider: bool,
     /// Whether the real header has a name above a column of numbers, which ragged data rarely has.
     pub(super) has_numeric_column: bool,
 }
@@ -33,19 +37,32 @@ impl Preamble {
         let (first_number, title, first_cells) = first_row;
         let cells: Vec<&ValueRow> = later_rows.iter().map(|(_, _, cells)| cells).collect();
         let wider_header = find_wider_header(first_cells, &cells);
-        let index = wider_header.or_else(|| {
-            let index = (0..cells.len()).find(|index| names_numeric_column(&cells, *index))?;
-            // A row such as `baseline,auto` also passes for names, so the text above it must stand out too.
-            let has_multiline_cell =
-                cells[..index].iter().copied().chain([first_cells]).flatten().any(|cell| cell.contains(&b'\n'));
-            let follows_empty_row = later_rows[index].0 > first_number + index as u64 + 1 && !has_multiline_cell;
-            (follows_empty_row || is_remark(first_row) && !is_remark(later_rows[index])).then_some(index)
-        })?;
+        let sheet_header = cells
+            .iter()
+            .position(|row| starts_data_section(row))
+            .map(|index| index + 1)
+            .filter(|index| starts_sample_sheet(first_cells) && *index < cells.len());
+        let index = sheet_header
+            .or(wider_header)
+            .or_else(|| (0..cells.len()).find(|index| names_numeric_column(&cells, *index)))?;
+        let bytes_above = cells[..index].iter().copied().chain([first_cells]).flatten().flatten();
+        let row_count = later_rows[index].0.saturating_sub(bytes_above.filter(|byte| **byte == b'\n').count() as u64);
+        // A row such as `baseline,auto` also passes for names, so the text above it must stand out too.
+        let has_empty_row = row_count > first_number + index as u64 + 1;
+        let has_number = first_cells.iter().any(|cell| is_numeric(cell));
+        let is_certain = sheet_header.or(wider_header).is_some()
+            || is_remark(first_row) && !is_remark(later_rows[index])
+            || has_empty_row && has_number;
+        if !(is_certain || has_empty_row || has_number) {
+            return None;
+        }
         let (header_number, header_line, _) = later_rows[index];
         let [title, header_line] = [title, header_line].map(|line| shorten(&String::from_utf8_lossy(line)));
         Some(Self {
             title,
             header_number: *header_number,
+            row_count,
+            is_certain,
             header_line,
             is_header_wider: wider_header.is_some(),
             has_numeric_column: names_numeric_column(&cells, index),
@@ -114,7 +131,6 @@ fn names_numeric_column(rows: &[&ValueRow], index: usize) -> bool {
 /// Returns `true` if the row looks like a comment, a labeled value or a sentence.
 fn is_remark((_, line, row): &NumberedRow) -> bool {
     row.first().is_some_and(|cell| cell.starts_with(b"# ") || cell.starts_with(b"##") || cell.ends_with(b":"))
-        || row.iter().any(|cell| is_numeric(cell))
         || memchr::memmem::find(line, b", ").is_some()
 }
 

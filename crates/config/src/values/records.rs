@@ -110,12 +110,10 @@ impl<R: SkipRead> RecordScanner<R> {
         Ok(&self.unscanned()[..len.min(self.unscanned().len())])
     }
 
-    /// Returns the bytes that one read yields, without consuming them. A pipe yields only what has arrived.
-    pub(super) fn peek_available(&mut self) -> io::Result<&[u8]> {
-        if self.unscanned().is_empty() {
-            self.next_read_bytes = SEPARATOR_DETECTION_BYTES;
-            self.fill()?;
-        }
+    /// Returns the start of the stream without consuming it. Waits for at most `awaited_bytes`, or for the first byte.
+    pub(super) fn peek_start(&mut self, awaited_bytes: u64) -> io::Result<&[u8]> {
+        self.next_read_bytes = SEPARATOR_DETECTION_BYTES;
+        self.peek(awaited_bytes.clamp(1, SEPARATOR_DETECTION_BYTES as u64) as usize)?;
         Ok(self.unscanned())
     }
 

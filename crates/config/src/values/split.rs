@@ -197,19 +197,20 @@ impl<R: SkipRead> InputChunks<R> {
     /// Fails if a CSV table has a title, which each chunk would get in place of the header.
     fn refuse_title(&mut self) -> io::Result<()> {
         let RecordFormat::Csv { separator: given_separator } = self.rules.record_format else { return Ok(()) };
-        let prefix = self.scanner.peek_available()?.to_vec();
+        // No task can start before the first chunk is complete, so waiting for that much of a pipe delays nothing.
+        let prefix = self.scanner.peek_start(self.rules.min_chunk_bytes)?.to_vec();
         let separator = given_separator.map_or_else(|| self.scanner.detect_separator(), Ok)?;
-        // A title that has no separator does not show which one the table has.
-        let mut first_line = prefix.iter().take_while(|byte| !b"\r\n".contains(byte));
-        let is_guess = given_separator.is_none() && !first_line.any(|byte| *byte == separator);
-        let with_other_separator =
-            |other: &u8| find_csv_preamble(&prefix, *other).filter(|preamble| preamble.has_numeric_column);
-        let other_separators: &[u8] = if is_guess { b";\t|" } else { b"" };
+        // The separator was detected in the title, so the table may have another one.
+        let with_other_separator = |other: &u8| {
+            find_csv_preamble(&prefix, *other)
+                .filter(|preamble| preamble.is_header_wider && preamble.has_numeric_column)
+        };
+        let other_separators: &[u8] = if given_separator.is_none() { b",;\t|" } else { b"" };
         match find_csv_preamble(&prefix, separator).or_else(|| other_separators.iter().find_map(with_other_separator)) {
             Some(preamble) => Err(io::Error::other(format!(
-                "{preamble}: to give each chunk both, use --header {count} (in a batch file, header = {count}); if it is no \
-                 title, use 1",
-                count = preamble.header_number
+                "{preamble}: to give each chunk both, start a new batch with --header {count} (in a batch file, \
+                 header = {count}); if it is no title, use 1",
+                count = preamble.row_count
             ))),
             None => Ok(()),
         }

@@ -85,7 +85,10 @@ impl TableReader {
             }
             // A title is not skipped, because a wrong guess would silently drop rows.
             if let Some(preamble) = self.find_preamble(&row, is_file || preamble::may_be_title(&row.2)) {
-                return Err(self.line_reader.error_at(row.0, RowError::Preamble(preamble)));
+                if preamble.is_certain {
+                    return Err(self.line_reader.error_at(row.0, RowError::Preamble(preamble)));
+                }
+                self.line_reader.warn_at(row.0, &format!("{preamble}: {}", preamble.hint()));
             }
         }
         let (line_number, line, cells) = row;
@@ -174,6 +177,7 @@ impl TableReader {
                 // Without a header, rows of any width are valid.
                 if let Some(preamble) =
                     self.find_preamble(&(line_number, line.clone(), cells.clone()), /* may_wait */ false)
+                    && preamble.is_certain
                     && preamble.has_numeric_column
                 {
                     self.line_reader
@@ -237,7 +241,7 @@ pub(super) fn find_csv_preamble(prefix: &[u8], separator: u8) -> Option<Preamble
         ColumnFormat::from_options(Some(&[separator]), /* is_csv */ true).ok()?,
     );
     let first_row = table.next_row().ok()??;
-    table.find_preamble(&first_row, /* may_wait */ true)
+    table.find_preamble(&first_row, /* may_wait */ true).filter(|preamble| preamble.is_certain)
 }
 
 /// Splits rows into cells, handling quotes as the column format specifies.

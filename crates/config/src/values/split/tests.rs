@@ -196,3 +196,20 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn error_for_a_title_counts_the_rows_to_repeat_even_if_input_is_slow() {
+    let rules =
+        SplitRules { header: HeaderRule::CheckedColumnNames, ..by_min_chunk_bytes(RecordFormat::csv(None), 999) };
+    let check = |text: &str| rules.check_header(ShortReader { input: text.as_bytes(), max_read_bytes: 1 });
+    for (text, row_count) in [
+        ("\"Report\nfor 2024\"\n\nname,n\na,1\n", 3),
+        ("[Header]\nVersion,2\n\n[BCLConvert_Data]\nSample_ID,index\ns1,AC\n", 5),
+        ("Report, 2024\nname;n;m\na;1,5;2\nb;2,5;3\n", 2),
+    ] {
+        assert!(check(text).unwrap_err().to_string().contains(&format!("--header {row_count} ")), "{text}");
+    }
+    for text in ["", "a", "a,b\n\nx,auto\ny,4\n", "a,tags\n1,x;y\n2,y;z\n", "a;b\nx,y;1,5\nz;2,5\n"] {
+        assert!(check(text).is_ok(), "{text}");
+    }
+}
