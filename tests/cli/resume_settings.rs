@@ -47,7 +47,10 @@ fn new_timeout_applies_to_later_resumes_too() {
 fn new_memory_limit_lets_a_failed_task_run() {
     let env = TestEnv::new();
     let start = "$titan map --memory 10M -s 'v=$(seq 4000000); until test -e {}; do sleep 0.1; done' ::: file";
-    env.run_sh(start).assert_exit_code(1).assert_stderr_contains("resume --retry-failed --memory 20M ");
+    let output = env.run_sh(start).assert_exit_code(1);
+    let used_bytes = env.run_titan("tasks --json").single_json_object()["max_rss"].as_u64().unwrap();
+    let suggested_mib = used_bytes.div_ceil(1 << 20).max(10) * 2;
+    output.assert_stderr_contains(&format!("resume --retry-failed --memory {suggested_mib}M "));
     env.write("file", "");
     env.run_titan("resume --retry-failed --memory 500M").assert_exit_code(0);
 }

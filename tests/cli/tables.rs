@@ -240,8 +240,7 @@ fn title_above_header_is_refused_and_its_hint_works() {
         ("Runs\nJune\n", 3),
         ("# a,b,c,d\n", 2),
         ("Runs, by A, B, C, D\n", 2),
-        ("Date,2026-06-01,By,me\n", 2),
-        ("Date,June,By,me\n\n", 3),
+        ("Date,2026-06-01,By,me\n\n", 3),
         ("# a\n# b\n", 3),
         ("Date,June,me,\n", 2),
         ("Date,June,,\nBy,me,,\n,,,\n", 4),
@@ -293,6 +292,21 @@ fn title_of_split_input_is_refused_and_its_hint_works() {
         env.write("b.toml", "[[job]]\nname = 'a'\nshell = 'cat'\nstdin = 't.csv'\nsplit = { chunks = 2, csv = true }");
         env.run_titan("batch b.toml").assert_exit_code(1).assert_stderr_contains("header = 2");
     }
+}
+
+#[test]
+fn table_that_may_have_a_title_runs_with_a_warning() {
+    for table in ["m,n\n\na,auto\nb,2\n", "m,n\r\r\na,auto\r\r\nb,2\r\r\n", "m,2024-01-01\na,absent\nb,8\n"] {
+        let output =
+            TestEnv::new().run_sh(&format!("printf '{table}' >t; $titan map -k --csv --header : echo {{m}} :::: t"));
+        assert_eq!(output.assert_stderr_contains("looks like a title").stdout_text(), "a\nb\n");
+    }
+}
+
+#[test]
+fn invalid_row_of_an_open_pipe_gets_no_resume_hint() {
+    let script = r"(printf 'a\n1,2\n'; until test -e done; do sleep 0.02; done) | { $titan map --csv --header : echo; touch done; }";
+    TestEnv::new().run_sh(script).assert_stderr_contains("a new 'titan map'").assert_stderr_excludes("titan resume");
 }
 
 #[test]

@@ -148,13 +148,13 @@ impl FinalReport<'_> {
     /// Reports that some tasks were not run because their values could not be read, and suggests how to continue.
     fn explain_unread_values(&self, reason: &str) {
         let saved_pipe = self.presenter.directory.saved_pipe();
-        // With `--pipe`, unless the input was truncated, the error means that the data cannot be split into chunks.
-        let is_unsplittable = saved_pipe.is_some_and(SavedPipe::is_split_and_not_truncated);
+        // Unless the input was truncated, the error is in the saved data, so more input would not help.
+        let is_truncated = saved_pipe.is_some_and(SavedPipe::is_truncated);
         let IncompleteInputNotice { message, hint } =
-            self.seal_incomplete_input().filter(|_| !is_unsplittable).unwrap_or_else(|| {
+            self.seal_incomplete_input().filter(|_| is_truncated).unwrap_or_else(|| {
                 // Values from a pipe are saved with the batch, so the user cannot correct them and resume.
                 let fix = match saved_pipe {
-                    Some(_) if is_unsplittable => {
+                    Some(pipe) if pipe.is_split() => {
                         "correct the input or the options, and run a new 'titan map'".to_owned()
                     }
                     Some(_) => "pass the remaining values to a new 'titan map'".to_owned(),

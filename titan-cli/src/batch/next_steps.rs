@@ -14,10 +14,10 @@ use super::{TerminalPresenter, missing_file_hint};
 
 /// What the user can do about a failure.
 #[derive(PartialEq, Eq)]
-enum Remedy {
+enum NextStep {
     Retry,
     RetryOnOtherHosts,
-    /// The cause is part of the stored batch. The text says what to change.
+    /// The cause is part of the stored batch. The text explains what to change.
     NewBatch(String),
 }
 
@@ -29,9 +29,9 @@ impl FinalReport<'_> {
         }
         let groups = self.summary.tally.failure_groups.as_slice().iter().filter(|group| !group.is_cancelled());
         let mut failures = groups.filter_map(|group| Some((*group.tasks.iter().min()?, &group.reason)));
-        let remedies: Vec<Remedy> = failures.clone().map(|(task, reason)| self.find_remedy(task, reason)).collect();
+        let steps: Vec<NextStep> = failures.clone().map(|(task, reason)| self.find_next_step(task, reason)).collect();
         let mut text = String::new();
-        if let Some(Remedy::NewBatch(hint)) = remedies.iter().find(|remedy| matches!(remedy, Remedy::NewBatch(_))) {
+        if let Some(NextStep::NewBatch(hint)) = steps.iter().find(|step| matches!(step, NextStep::NewBatch(_))) {
             text += &format!("\n  hint: {hint}");
         }
         let has_run =
@@ -47,22 +47,22 @@ impl FinalReport<'_> {
             return text;
         }
         let retry_command = self.presenter.format_command(&self.retry_subcommand());
-        if remedies.contains(&Remedy::Retry) {
+        if steps.contains(&NextStep::Retry) {
             text += &format!("\n  retry failed tasks with: {retry_command}");
-        } else if remedies.contains(&Remedy::RetryOnOtherHosts) {
+        } else if steps.contains(&NextStep::RetryOnOtherHosts) {
             text +=
                 &format!("\n  request less in a new batch, or add --hosts with a suitable host to: {retry_command}");
         }
         text
     }
 
-    fn find_remedy(&self, task: TaskId, reason: &FailureReason) -> Remedy {
+    fn find_next_step(&self, task: TaskId, reason: &FailureReason) -> NextStep {
         match reason.kind() {
-            FailureKind::NoSuitableHost => Remedy::RetryOnOtherHosts,
+            FailureKind::NoSuitableHost => NextStep::RetryOnOtherHosts,
             FailureKind::OutputCollision => {
-                Remedy::NewBatch("give each task its own output with a placeholder, and start a new batch".to_owned())
+                NextStep::NewBatch("give each task its own output with a placeholder, and start a new batch".to_owned())
             }
-            _ => self.suggest_change_to_job(task, reason).map_or(Remedy::Retry, Remedy::NewBatch),
+            _ => self.suggest_change_to_job(task, reason).map_or(NextStep::Retry, NextStep::NewBatch),
         }
     }
 
@@ -92,6 +92,13 @@ impl FinalReport<'_> {
             subcommand += &format!(" --timeout {}s", (timeout.as_secs_f64() * 2.0).ceil());
         }
         if let Some(bytes) = jobs_with(FailureKind::MemoryLimitExceeded).map(|job| job.request.memory_bytes).max() {
+            // A limit that is enforced by polling can be exceeded by far.
+            let groups = self.summary.tally.failure_groups.as_slice().iter();
+            let bytes = groups
+                .filter(|group| group.reason.kind() == FailureKind::MemoryLimitExceeded)
+                .filter_map(|group| self.presenter.progress.failure_examples.get(&group.reason))
+                .map(|example| example.max_rss_bytes)
+                .fold(bytes, u64::max);
             subcommand += &format!(" --memory {}M", bytes.div_ceil(1 << 20) * 2);
         }
         subcommand

@@ -27,6 +27,7 @@ pub(crate) struct FailureExample {
     pub(crate) values: Vec<Vec<u8>>,
     /// The task's command, quoted for pasting into a shell.
     pub(crate) command: String,
+    pub(crate) max_rss_bytes: u64,
     host_name: Option<String>,
 }
 
@@ -70,7 +71,11 @@ impl FailureExamples {
         let values = record.invocation.values.clone();
         let command = String::from_utf8_lossy(&record.invocation.command).into_owned();
         let host_name = record.host_name.clone();
-        examples.insert(reason.to_string(), FailureExample { stderr, task_index, values, command, host_name });
+        let max_rss_bytes = record.outcome.process.map_or(0, |process| process.max_rss_bytes);
+        examples.insert(
+            reason.to_string(),
+            FailureExample { stderr, task_index, values, command, max_rss_bytes, host_name },
+        );
         Ok(())
     }
 

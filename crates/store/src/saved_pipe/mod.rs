@@ -322,11 +322,14 @@ impl SavedPipe {
         }
     }
 
-    /// Returns `true` if the pipe is split into chunks (`--pipe`), and its input was not cut short by a previous
-    /// process.
-    pub fn is_split_and_not_truncated(&self) -> bool {
+    /// Returns `true` if the pipe is split into chunks (`--pipe`).
+    pub fn is_split(&self) -> bool {
         matches!(self.0.framing, PipeFraming::Chunks { .. })
-            && !matches!(self.lock().end_reason, Some(InputEndReason::Truncated))
+    }
+
+    /// Returns `true` if a previous process has cut the input short.
+    pub fn is_truncated(&self) -> bool {
+        matches!(self.lock().end_reason, Some(InputEndReason::Truncated))
     }
 
     /// If the saved input may be incomplete, stops appending to it and returns a notice that explains how to continue.
