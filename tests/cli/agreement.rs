@@ -451,7 +451,8 @@ fn skipped_failure_fails_the_batch_only_once_it_is_retried() {
     env.run_sh(&map("", "3")).assert_exit_code(1);
     assert_eq!(env.run_sh(&map("--resume --halt now,success=1", "3 0")).assert_exit_code(0).stdout_text(), "0\n");
     assert_eq!(env.run_sh(&map("--resume --halt now,fail=1", "3 0 00")).assert_exit_code(0).stdout_text(), "00\n");
-    let retry = env.run_titan(&format!("resume --retry-failed {}", latest_batch_id(&env)));
+    let retry = env.run_titan("resume --retry-failed");
+    retry.assert_stderr_contains(&format!("resuming batch {}", latest_batch_id(&env)));
     assert_eq!(retry.assert_exit_code(1).stdout_text(), "3\n");
     let logs_command = env.run_sh(&map("--resume", "3 0 00 4")).assert_exit_code(1).hint("titan logs");
     assert_eq!(env.run_hint(&logs_command).stdout_text(), "4\n");

@@ -488,3 +488,17 @@ fn retry_is_suggested_only_if_it_can_succeed() {
     let mixed_failures = run(&env, "map", "--sync -o {} false ::: ../out out").assert_exit_code(1);
     mixed_failures.assert_stderr_contains("a new batch").assert_stderr_contains("retry failed");
 }
+
+#[test]
+fn batches_of_one_job_log_do_not_repeat_each_others_tasks() {
+    let env = TestEnv::new();
+    write_shell_cluster(&env, &HOSTS[1..], /* slots */ 1);
+    let map =
+        |options: &str| run(&env, "map", &format!("--joblog log {options} -s 'echo {{}}; test -n \"$OK\"' ::: 1"));
+    map("--name first --cluster c.toml --detach").assert_exit_code(0);
+    let attach_command = map("--resume").assert_exit_code(2).hint("titan attach");
+    env.run_hint(&attach_command).assert_exit_code(1);
+    assert_eq!(map("--resume-failed --env OK=1").assert_exit_code(0).stdout_text(), "1\n");
+    assert_eq!(run(&env, "resume", "--retry-failed").assert_exit_code(0).stdout_text(), "");
+    run(&env, "resume", "--retry-failed first").assert_stderr_contains("a later batch has continued");
+}

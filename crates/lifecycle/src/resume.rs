@@ -5,6 +5,7 @@ use std::fs::File;
 use titan_config::Error;
 use titan_config::cluster::slots::{Jobs, Slots};
 use titan_config::text::printable;
+use titan_manager::FinishReason;
 use titan_manager::journal::RecoveredState;
 use titan_proto::id::JobId;
 use titan_spec::batch::{Batch, JobValues};
@@ -106,6 +107,12 @@ impl BatchHandle {
                 frontend.warn_about(batch, &warning);
             }
         }
+        if stored.is_continued() {
+            frontend.warn_about(
+                batch,
+                "warning: a later batch has continued this job log; its tasks may be run or printed again",
+            );
+        }
         related_batches::warn_about_conflicts(batch, &store, Some(&stored.id), &**frontend);
         open_batch.engine_options.reuse =
             related_batches::reusable_results(batch, &store, &**frontend).for_resumed_batch();
@@ -134,14 +141,20 @@ impl BatchHandle {
     }
 }
 
-/// Returns the newest batch that is neither running nor detached, and is unfinished. With `retry_failed`, it may also
-/// have finished with tasks to retry.
+/// Returns the newest batch that is unfinished, but not running, detached or continued by another batch. With
+/// `retry_failed`, it may also have finished with tasks to retry.
 pub fn default_batch_to_resume(store: &BatchStore, retry_failed: bool) -> Option<StoredBatch> {
     let is_idle = |batch: &StoredBatch| matches!(BatchOwner::detect(&batch.path), BatchOwner::Unowned);
     let has_tasks_to_retry = |EndMarker { state, completion, .. }: EndMarker| {
-        retry_failed && state == BatchLifecycle::Failed && completion.failed + completion.cancelled > 0
+        let has_failures =
+            state == BatchLifecycle::Failed || completion.reason == FinishReason::DoneWithInheritedFailures;
+        retry_failed && has_failures && completion.failed + completion.cancelled > 0
     };
-    store.list().into_iter().filter(is_idle).find(|batch| EndMarker::read(&batch.path).is_none_or(has_tasks_to_retry))
+    store
+        .list()
+        .into_iter()
+        .filter(|batch| is_idle(batch) && !batch.is_continued())
+        .find(|batch| EndMarker::read(&batch.path).is_none_or(has_tasks_to_retry))
 }
 
 /// Reopens the saved copy of the pipe from which the batch read its values. Does nothing if the batch had no such pipe,

@@ -46,6 +46,8 @@ pub(super) const UNFETCHED_FILE: &str = "unfetched.json";
 pub const ENVIRONMENT_FILE: &str = "environment.json";
 /// Marker file of a cancelled batch whose spool still has unprinted results.
 pub(super) const UNPRINTED_MARKER: &str = "unprinted";
+/// Marker file of a batch whose job log a later batch has continued.
+pub(super) const CONTINUED_MARKER: &str = "continued";
 
 /// An open batch directory. Holds the directory's lock until dropped.
 #[derive(Debug)]

@@ -369,6 +369,16 @@ impl StoredBatch {
         self.path.join(dir::UNPRINTED_MARKER).exists()
     }
 
+    /// Records that a later batch has taken over the remaining tasks, through the job log.
+    pub fn mark_continued(&self) -> std::io::Result<()> {
+        titan_fs::create_private_file(&self.path.join(dir::CONTINUED_MARKER)).map(drop)
+    }
+
+    /// Returns `true` after [`Self::mark_continued`].
+    pub fn is_continued(&self) -> bool {
+        self.path.join(dir::CONTINUED_MARKER).exists()
+    }
+
     /// Returns the command line that resumes the batch. `options` must be empty or start with a space.
     pub fn resume_command(&self, options: &str) -> String {
         self.command(&format!("resume{options}"))

@@ -209,7 +209,7 @@ fn report_nothing_to_resume(store: &BatchStore, should_retry_failed: bool) -> Re
 /// Prints the outcome of a finished batch, and returns its exit code.
 fn report_outcome(handle: &BatchHandle, end_marker: &EndMarker) -> u8 {
     print_stderr(&format!("titan: {}", handle.describe_outcome(end_marker)));
-    if end_marker.state == BatchLifecycle::Cancelled {
+    if end_marker.state == BatchLifecycle::Cancelled && !handle.stored.has_unprinted_results() {
         print_stderr("  a cancelled batch cannot be resumed; start a new one");
     }
     end_marker.exit_code

@@ -2,6 +2,7 @@
 
 pub mod joblog;
 pub mod joblog_resume;
+pub mod previous_batch;
 pub mod results;
 pub mod task_json;
 pub mod unlogged_results;

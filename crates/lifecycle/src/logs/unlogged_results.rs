@@ -4,16 +4,15 @@
 //! were not printed yet. `--resume` reuses their results instead of running them again.
 
 use std::collections::BTreeMap;
-use std::path::Path;
-use std::{fs, io};
+use std::io;
 
 use titan_fs::create_private_file;
 use titan_manager::{HostId, TaskLifecycle, TaskOutcome};
 use titan_spec::batch::Batch;
 use titan_spec::batch::command_line::command_line;
-use titan_store::BatchStore;
 use titan_store::dir::{BatchDir, OpenedBatch};
 use titan_store::end_marker::EndMarker;
+use titan_store::{BatchStore, StoredBatch};
 
 use crate::frontend::Frontend;
 
@@ -26,35 +25,21 @@ pub struct UnloggedResults {
 }
 
 impl UnloggedResults {
-    /// Loads the unlogged results of the most recent batch that used the same job log as `new_batch`.
+    /// Loads the unlogged results of `previous_batch`. With `retry_failed`, only those of completed tasks are loaded.
     ///
-    /// `storage_dir` is the value of `--batch-dir`. With `retry_failed`, only the results of completed tasks are
-    /// loaded.
-    ///
-    /// Returns `None` if there is no such batch, if it is still running, or if it has finished and printed all its
-    /// results.
-    pub fn find(
+    /// Returns `None` if that batch is still running, or if it has finished and printed all its results.
+    pub fn load(
+        previous_batch: &StoredBatch,
         new_batch: &Batch,
-        storage_dir: Option<&Path>,
         retry_failed: bool,
         frontend: &dyn Frontend,
     ) -> Option<Self> {
-        let canonical_joblog_path =
-            |batch: &Batch| fs::canonicalize(batch.working_dir.join(batch.output.joblog_path.as_ref()?)).ok();
-        // A deleted or empty log means that the user wants to start over.
-        let joblog_path = canonical_joblog_path(new_batch)
-            .filter(|joblog_path| fs::metadata(joblog_path).is_ok_and(|metadata| metadata.len() > 0))?;
-        let store = BatchStore::locate_existing(storage_dir).ok()?;
-        let previous_batch = store.list().into_iter().find(|stored_batch| {
-            let specification = stored_batch.specification(&|legacy| frontend.convert_legacy_hosts(legacy));
-            specification
-                .is_ok_and(|specification| canonical_joblog_path(&specification.batch).as_ref() == Some(&joblog_path))
-        })?;
         if EndMarker::read(&previous_batch.path).is_some() && !previous_batch.has_unprinted_results() {
             return None;
         }
-        let OpenedBatch { directory, specification, mut recovered } =
-            store.open(&previous_batch, &|legacy| frontend.convert_legacy(legacy)).ok()?;
+        let OpenedBatch { directory, specification, mut recovered } = BatchStore::new(previous_batch.path.parent()?)
+            .open(previous_batch, &|legacy| frontend.convert_legacy(legacy))
+            .ok()?;
         let job = specification.batch.jobs.first()?;
         let is_reusable = |outcome: &&TaskOutcome| outcome.state == TaskLifecycle::Completed || !retry_failed;
         let outcomes: Vec<TaskOutcome> = recovered.unreported_outcomes().filter(is_reusable).cloned().collect();

@@ -38,6 +38,7 @@ use titan_config::values::combine::TaskInputs;
 use titan_config::values::header::TableHeader;
 use titan_engine::tasks::spec::workdir;
 use titan_lifecycle::logs::joblog_resume::{self, LoggedTasks};
+use titan_lifecycle::logs::previous_batch;
 use titan_lifecycle::logs::unlogged_results::UnloggedResults;
 use titan_lifecycle::{NewBatch, OpenBatch, StartOptions, scripts};
 use titan_proto::command::{CommandArg, TaskWorkdir};
@@ -134,9 +135,11 @@ pub(crate) fn run(args: &MapArgs) -> Result<u8, CliError> {
         return dry_run::dry_run(&batch, task_inputs.values, &logged_tasks);
     }
     let storage_dir = args.common.storage.batch_dir.as_deref();
-    let unlogged_results = append_to_logs
-        .then(|| UnloggedResults::find(&batch, storage_dir, retry_failed, &*frontend::terminal()))
-        .flatten();
+    let previous =
+        if append_to_logs { previous_batch::find(&batch, storage_dir, &*frontend::terminal())? } else { None };
+    let unlogged_results = previous
+        .as_ref()
+        .and_then(|previous| UnloggedResults::load(previous, &batch, retry_failed, &*frontend::terminal()));
     let start_options = StartOptions { append_to_logs, ..frontend::start_options(&args.common.storage) };
     let mut new_batch = NewBatch::create(batch, start_options, frontend::terminal())?;
     let OpenBatch { batch, directory, recovered, .. } = &mut new_batch.0;
@@ -155,7 +158,12 @@ pub(crate) fn run(args: &MapArgs) -> Result<u8, CliError> {
     }
     // Release the lock on the previous batch's directory before the new batch runs.
     drop(unlogged_results);
-    Ok(crate::batch::run(new_batch.open()?)?)
+    let open_batch = new_batch.open()?;
+    if let Some(previous) = previous {
+        // The previous batch may have just expired, and then needs no mark.
+        let _ = previous.mark_continued();
+    }
+    Ok(crate::batch::run(open_batch)?)
 }
 
 /// Applies the batch settings that only `titan map` has options for.
