@@ -70,4 +70,4 @@ pub use reader::BatchReader;
 pub use recover::RecoveryGoal;
 pub use resume::{ResumeOptions, ResumeOutcome, default_batch_to_resume};
 pub use run::{BatchRun, FinishedRun, OpenBatch, RunMode};
-pub use start::{NewBatch, StartOptions, check};
+pub use start::{NewBatch, StartOptions, check, forecast};

@@ -104,7 +104,6 @@ mod tests {
     use std::path::Path;
     use std::sync::Mutex;
 
-    use titan_proto::files::BlobId;
     use titan_store::dir::BatchDir;
     use titan_store::specification::{BatchHeader, BatchSpecification};
 
@@ -120,7 +119,7 @@ mod tests {
     }
 
     fn batch_of_file(path: &Path) -> Batch {
-        let file = BatchFileInfo { path: path.into(), display_path: "b.toml".into(), content_hash: BlobId::default() };
+        let file = BatchFileInfo { path: path.into(), display_path: "b.toml".into(), ..BatchFileInfo::default() };
         Batch { name: "b".to_owned(), kind: BatchKind::File(file), ..Batch::default() }
     }
 

@@ -114,8 +114,7 @@ impl BatchHandle {
             );
         }
         related_batches::warn_about_conflicts(batch, &store, Some(&stored.id), &**frontend);
-        open_batch.engine_options.reuse =
-            related_batches::reusable_results(batch, &store, &**frontend).for_resumed_batch();
+        open_batch.engine_options.reuse = related_batches::reusable_results(batch, &store, &**frontend);
         open_batch.engine_options.retired_hosts = retired_hosts;
         open_batch.engine_options.should_retry_failed =
             options.retry_failed && !open_batch.recovered.is_cancel_requested;

@@ -5,7 +5,9 @@ use std::path::Path;
 use std::sync::Arc;
 
 use titan_config::Error;
-use titan_engine::run::EngineOptions;
+use titan_engine::run::forecast::JobForecast;
+use titan_engine::run::{EngineOptions, PreparedBatch};
+use titan_engine::runtime::block_on;
 use titan_manager::journal::RecoveredState;
 use titan_project::python::PythonDependencies;
 use titan_spec::batch::Batch;
@@ -99,6 +101,15 @@ pub fn check(batch: &Batch, options: &StartOptions<'_>, frontend: &dyn Frontend)
         frontend.notice(batch, &note);
     }
     Ok(())
+}
+
+/// Predicts which tasks `--reuse` would run, without storing anything.
+pub fn forecast(batch: &Batch, options: &StartOptions<'_>, frontend: &dyn Frontend) -> Result<Vec<JobForecast>, Error> {
+    let store = BatchStore::locate(options.batch_dir)?;
+    let reuse = related_batches::reusable_results(batch, &store, frontend);
+    let directory = store.create_for_dry_run(RandomState::new().hash_one(now_ms()))?;
+    let options = EngineOptions { reuse, ..EngineOptions::default() };
+    block_on(PreparedBatch::new(batch, &directory, RecoveredState::default(), options)?.forecast())
 }
 
 /// Reports the mistakes and gives the notices that need no batch directory.

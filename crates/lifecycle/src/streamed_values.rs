@@ -18,7 +18,7 @@ pub(crate) fn observer(batch: &Batch, frontend: Arc<dyn Frontend>) -> Option<Val
     let is_streamed = match &batch.jobs.first()?.values {
         JobValues::Lists(lists) => lists.pipe_name().is_some() && lists.split_rules.is_none(),
         JobValues::Dynamic => true,
-        JobValues::Array(_) | JobValues::OnHost(_) => false,
+        JobValues::Array(_) | JobValues::OnHost(_) | JobValues::Deferred(_) => false,
     };
     let batch = is_streamed.then(|| batch.clone())?;
     let are_commands = batch.jobs[0].run == RunSpec::Shell(ShellTemplate::of_values());

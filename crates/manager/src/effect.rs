@@ -34,6 +34,9 @@ pub enum ManagerEffect {
     Commit { task: TaskId },
     /// Drop the old result of a finished task that will run again, then send [`crate::ManagerEvent::Reopened`].
     Reopen { task: TaskId },
+    /// Reads a job's rows from the outputs of its dependencies. Answered by [`crate::ManagerEvent::RowsRead`] or
+    /// [`crate::ManagerEvent::RowsInvalid`]. The effect may be repeated until then.
+    ReadRows { job: JobId },
     /// Append to the journal.
     Record(ManagerRecord),
     /// Deliver a task's outcome to the consumer of its job's results.

@@ -11,6 +11,8 @@ use crate::backpressure::Backpressure;
 use crate::control::{ControlCommand, RequestId};
 use crate::effect::{FinishReason, ManagerRecord};
 pub use crate::id::{HostId, WorkerId};
+pub use crate::join::JobDependency;
+use crate::join::KeyJoins;
 
 /// The labels whose values only a host's agent can report.
 pub const AGENT_LABELS: [&str; 2] = ["os", "arch"];
@@ -107,20 +109,6 @@ pub enum RerunPolicy {
     Lost,
 }
 
-/// A dependency on another job.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct JobDependency {
-    /// The upstream job, which must have been submitted earlier.
-    pub job: JobId,
-    /// Whether each group of tasks (see [`JobSpec::group_size`]) waits only for the upstream group with the same index.
-    /// Otherwise each task waits for the entire upstream job.
-    #[serde(rename = "each")]
-    pub is_per_task: bool,
-    /// Whether FAILED and CANCELLED upstream tasks satisfy the dependency. Otherwise they cancel the dependent task.
-    #[serde(rename = "any_end")]
-    pub allows_failure: bool,
-}
-
 /// The description of a submitted job.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JobSpec {
@@ -149,6 +137,11 @@ pub struct JobSpec {
     pub group_size: u32,
     /// Jobs that this one waits for.
     pub dependencies: Vec<JobDependency>,
+    /// The joins of the dependencies that have key columns. Empty while the job awaits its rows.
+    #[serde(skip)]
+    pub joins: KeyJoins,
+    /// Whether the job's rows are unknown until [`ManagerEvent::RowsRead`]. Until then, it has a single task.
+    pub awaits_rows: bool,
     /// Whether a task's output files must be committed before it is COMPLETED. See [`ManagerEvent::Committed`].
     pub commits_outputs: bool,
     /// Set if the job is a service, whose tasks run for as long as other jobs need them.
@@ -183,6 +176,8 @@ impl JobSpec {
             priority: 0,
             group_size: 1,
             dependencies: Vec::new(),
+            joins: KeyJoins::new(),
+            awaits_rows: false,
             commits_outputs: false,
             service: None,
         }
@@ -280,4 +275,13 @@ pub enum ManagerEvent {
     Reopened { task: TaskId },
     /// An attempt was not sent to its worker, because [`crate::Manager::prefers_other_host`] returned true.
     InputsElsewhere { worker: WorkerId, attempt: AttemptId, cached_bytes: CachedBytes },
+    /// [`crate::ManagerEffect::ReadRows`] has finished, and the rows are in the journal.
+    RowsRead {
+        job: JobId,
+        task_count: u32,
+        #[serde(skip)]
+        joins: KeyJoins,
+    },
+    /// [`crate::ManagerEffect::ReadRows`] has failed.
+    RowsInvalid { job: JobId, reason: String },
 }

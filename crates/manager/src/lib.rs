@@ -56,6 +56,7 @@ pub mod event;
 mod evidence;
 mod explanation;
 mod id;
+mod join;
 pub mod journal;
 mod manager;
 pub mod policy;
@@ -79,6 +80,7 @@ pub use event::{
     ResourceRequest, ServiceSpec, WorkerCapacity, WorkerId,
 };
 pub use explanation::Explanation;
+pub use join::{KeyColumn, KeyJoin, KeyJoins, KeyedRows};
 pub use manager::{LeaseWait, Manager, ReplicaView, WorkerView};
 pub use saved_state::SavedState;
 pub use status::{TaskCounts, TaskLifecycle};

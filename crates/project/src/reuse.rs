@@ -7,21 +7,26 @@
 //! The identity does not cover undeclared inputs or side effects. Two rules compensate for that:
 //!
 //! - If a task wrote no files, its result is reused only from the newest batch that ran the task.
-//! - If a task waits for another job without receiving its files, it runs again whenever that job does.
+//! - If a task waits for another without receiving its files, its result is reused only if it is the newer one.
+
+mod signature;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 
 use titan_fs::{UMASK, parent_dir};
 use titan_manager::TaskLifecycle;
 use titan_manager::journal::{
-    CommittedContent, CommittedFile, FileAttributes, OutputCaveat, OutputNote, OutputNoteKind, TaskIdentity,
+    CommittedContent, CommittedFile, FileAttributes, OutputCaveat, OutputNote, OutputNoteKind, TaskFingerprint,
+    TaskIdentity,
 };
 use titan_platform::sync::lock;
 use titan_proto::files::{BlobId, parent_dirs};
 use titan_proto::id::{JobId, TaskId};
 use titan_spec::batch::Batch;
+use titan_spec::order::{PartnerKey, TaskOrder};
 use titan_spec::paths::path_from_bytes;
 use titan_store::StoredBatch;
 use titan_store::hash::hash_file;
@@ -29,8 +34,9 @@ use titan_store::history::{BatchHistory, HistoryReader, TaskView};
 use titan_store::versions::VersionStore;
 
 use crate::files::contents::content_at;
-use crate::files::listing;
+use crate::files::{SharedVersionIndex, listing};
 use crate::snapshot::{BatchOutputs, InputSnapshot};
+pub use signature::{RerunReason, TaskSignature, short_hash};
 
 /// Maximum number of earlier batches that are searched.
 const MAX_BATCHES: usize = 20;
@@ -55,6 +61,8 @@ pub struct ReusedResult {
     /// The earlier task's warnings, by path: inputs that it deleted, declared outputs that it did not write, and output
     /// patterns that may also match older files.
     pub(crate) caveats: Vec<(Vec<u8>, OutputCaveat)>,
+    /// When the task ran, in Unix milliseconds.
+    ran_at_ms: u64,
 }
 
 /// A shared handle to the reusable results of earlier batches. The default value reuses nothing.
@@ -74,11 +82,15 @@ struct ReuseState {
     outputs_by_batch_dir: Vec<(PathBuf, BatchOutputs)>,
     /// The modes and modification times that earlier tasks gave each path. Any other values were set by the user.
     attributes_by_path: BTreeMap<Vec<u8>, Vec<FileAttributes>>,
-    reused_count: u64,
-    /// The jobs with at least one task that was not reused in this batch.
-    executed_jobs: BTreeSet<JobId>,
-    /// Whether the batch was resumed, so that a previous process may have run tasks of any job.
-    is_resumed: bool,
+    /// The fingerprint of the latest task with each job name and key, and whether that task completed.
+    fingerprints: BTreeMap<(String, u64), (TaskFingerprint, bool)>,
+    /// The command and environment parts of the fingerprints of all completed tasks.
+    definitions: BTreeSet<Option<(u32, u32)>>,
+    /// When the result of each reused task was made. All other tasks count as running now, including those that a
+    /// previous process has finished.
+    ran_at_ms: BTreeMap<TaskId, u64>,
+    /// The latest time at which one of the partners with a key ran.
+    partners_ran_at_ms: BTreeMap<PartnerKey, u64>,
 }
 
 impl ReuseCache {
@@ -89,6 +101,8 @@ impl ReuseCache {
         let mut newer_task_indices_by_job: BTreeMap<String, BTreeSet<u32>> = BTreeMap::new();
         let mut outputs_by_batch_dir = Vec::new();
         let mut attributes_by_path: BTreeMap<Vec<u8>, Vec<FileAttributes>> = BTreeMap::new();
+        let mut fingerprints = BTreeMap::new();
+        let mut definitions = BTreeSet::new();
         for batch in batches.take(MAX_BATCHES) {
             let mut reader = HistoryReader::new(&batch.path, None);
             // A read error only means that fewer results are reused.
@@ -114,6 +128,15 @@ impl ReuseCache {
                 }
                 if task.identity().is_some() {
                     let name = job_name(&history, task.task.job).to_owned();
+                    let has_completed = task.state == TaskLifecycle::Completed;
+                    if let Some(fingerprint) = task.fingerprint() {
+                        fingerprints.entry((name.clone(), fingerprint.key)).or_insert((fingerprint, has_completed));
+                    }
+                    if has_completed {
+                        definitions.insert(
+                            task.fingerprint().map(|fingerprint| (fingerprint.command, fingerprint.environment)),
+                        );
+                    }
                     newer_task_indices_by_job.entry(name).or_default().insert(task.task.index);
                 }
             }
@@ -129,19 +152,11 @@ impl ReuseCache {
             pending_results: BTreeMap::new(),
             outputs_by_batch_dir,
             attributes_by_path,
-            reused_count: 0,
-            executed_jobs: BTreeSet::new(),
-            is_resumed: false,
+            definitions,
+            fingerprints,
+            ran_at_ms: BTreeMap::new(),
+            partners_ran_at_ms: BTreeMap::new(),
         }))))
-    }
-
-    /// Marks the batch as resumed. All jobs then count as executed, because a previous process may have run their
-    /// tasks.
-    pub fn for_resumed_batch(self) -> Self {
-        if let Some(state) = &self.0 {
-            lock(state).is_resumed = true;
-        }
-        self
     }
 
     /// Registers the current batch, which is stored in `batch_dir`.
@@ -152,29 +167,79 @@ impl ReuseCache {
     pub fn register_current_batch(&self, batch: &Batch, batch_dir: &Path, snapshot: Option<&mut InputSnapshot>) {
         let Some(mut state) = self.0.as_deref().map(lock) else { return };
         if let Some(snapshot) = snapshot {
-            state
-                .outputs_by_batch_dir
-                .iter()
-                .for_each(|(earlier_dir, outputs)| snapshot.add_identity_aliases(batch, earlier_dir, outputs));
+            snapshot.add_identity_aliases(batch, &state.outputs_by_batch_dir);
         }
         state.outputs_by_batch_dir.push((batch_dir.to_owned(), BatchOutputs::new()));
     }
 
-    /// Tries to reuse an earlier result with one of `identities`. Returns `false` if the task has to run.
-    ///
-    /// `order_only_deps` are the jobs that the task waits for without receiving their files.
-    pub fn try_reuse(&self, task: TaskId, identities: &[BlobId], order_only_deps: &[JobId]) -> bool {
-        let Some(mut state) = self.0.as_deref().map(lock) else { return false };
-        let Some(result) = identities
-            .iter()
-            .find_map(|identity| state.take_candidate(TaskIdentity::from_sha256(*identity), order_only_deps))
-        else {
-            state.executed_jobs.insert(task.job);
-            return false;
-        };
-        state.pending_results.insert(task, result);
-        state.reused_count += 1;
-        true
+    /// Tries to reuse an earlier result for a task whose dependencies have finished. Returns when that result was made.
+    pub fn try_reuse(
+        &self,
+        task: TaskId,
+        signature: &TaskSignature,
+        versions: &SharedVersionIndex,
+    ) -> Result<u64, RerunReason> {
+        let mut state = self.0.as_deref().map(lock).ok_or(RerunReason::NoResult)?;
+        state.ran_at_ms.remove(&task);
+        let mut reason = None;
+        for &(identity, not_before_ms) in &signature.identities {
+            let candidates = state.candidates.get_mut(&TaskIdentity::from_sha256(identity));
+            let Some(result) =
+                candidates.and_then(|results| results.pop_if(|result| result.ran_at_ms >= not_before_ms))
+            else {
+                continue;
+            };
+            let order_check = state.check_predecessors(task, signature, result.ran_at_ms, &versions.lock().order);
+            match order_check.and_then(|()| state.prepare_result(&result)) {
+                Ok(prepared) => {
+                    state.pending_results.insert(task, prepared);
+                    state.ran_at_ms.insert(task, result.ran_at_ms);
+                    return Ok(result.ran_at_ms);
+                }
+                Err(error) => drop(reason.get_or_insert(error)),
+            }
+        }
+        // The outputs of an older result are usually gone because of a change, which is then the better explanation.
+        let fallback = if signature.has_shared_inputs { RerunReason::SharedInputs } else { RerunReason::NoResult };
+        let change = state.compare(versions.lock().order.job_name(task.job), signature.fingerprint);
+        Err(change.or(reason).unwrap_or(fallback))
+    }
+
+    /// Returns why a task of the job called `job_name` runs whatever its input files are, if there is such a reason.
+    pub fn definition_change(&self, job_name: &str, signature: &TaskSignature) -> Option<RerunReason> {
+        let state = lock(self.0.as_ref()?);
+        // An older task with the same definition may still match. One from before batch format 5 has no fingerprint.
+        let TaskFingerprint { command, environment, .. } = signature.fingerprint;
+        let may_match =
+            [None, Some((command, environment))].iter().any(|definition| state.definitions.contains(definition));
+        state.compare(job_name, signature.fingerprint).filter(|reason| !may_match && *reason != RerunReason::Files)
+    }
+
+    /// Makes the outputs of a reused task visible to its successors in a dry run, without changing the project.
+    pub fn publish_without_commit(
+        &self,
+        task: TaskId,
+        versions: &SharedVersionIndex,
+        store: &VersionStore,
+    ) -> io::Result<()> {
+        let Some(mut state) = self.0.as_deref().map(lock) else { return Ok(()) };
+        let mut versions = versions.lock();
+        for ReusedFile { file, attributes, restore_from } in
+            state.pending_results.remove(&task).into_iter().flat_map(|result| result.files)
+        {
+            match (file.content.blob(), restore_from) {
+                (Some(blob), Some(path)) => store.add_copy(blob, &path)?,
+                (Some(blob), None) if file.content.is_symlink() => {
+                    drop(store.add(blob, &state.root.join(path_from_bytes(&file.path)))?);
+                }
+                _ => {}
+            }
+            if let Some(kind) = attributes.map(OutputNoteKind::Attributes) {
+                versions.add_note(&OutputNote { task, path: file.path.clone(), kind });
+            }
+            versions.add_files(task, &[file]);
+        }
+        Ok(())
     }
 
     /// Removes and returns the result of a reused task.
@@ -184,19 +249,49 @@ impl ReuseCache {
 
     /// Returns the number of reused tasks.
     pub fn reused_count(&self) -> u64 {
-        self.0.as_ref().map_or(0, |state| lock(state).reused_count)
+        self.0.as_ref().map_or(0, |state| lock(state).ran_at_ms.len() as u64)
     }
 }
 
 impl ReuseState {
-    /// Removes an earlier result with `identity`, and returns it if all of its files are still available.
-    fn take_candidate(&mut self, identity: TaskIdentity, order_only_deps: &[JobId]) -> Option<ReusedResult> {
-        if order_only_deps.iter().any(|job| self.is_resumed || self.executed_jobs.contains(job)) {
-            return None;
+    /// Fails if the task waits for one that has run since `ran_at_ms`, and whose effects are unknown.
+    fn check_predecessors(
+        &mut self,
+        task: TaskId,
+        signature: &TaskSignature,
+        ran_at_ms: u64,
+        order: &TaskOrder,
+    ) -> Result<(), RerunReason> {
+        for (dependency_index, job) in
+            order.upstream_jobs(task.job).filter(|(_, job)| !signature.producers.contains(job))
+        {
+            let (key, partners) = order.partners(task, dependency_index);
+            let times = order.list(&partners).map(|partner| self.ran_at_ms.get(&partner).copied().unwrap_or(u64::MAX));
+            if *self.partners_ran_at_ms.entry(key).or_insert_with(|| times.max().unwrap_or(0)) > ran_at_ms {
+                return Err(RerunReason::Predecessor(order.job_name(job).to_owned()));
+            }
         }
-        let result = self.candidates.get_mut(&identity)?.pop()?;
-        let files = result.files.iter().map(|file| self.prepare_output(file)).collect::<Option<_>>()?;
-        Some(ReusedResult { files, caveats: result.caveats.clone() })
+        Ok(())
+    }
+
+    /// Returns how a task differs from the latest one with its key.
+    fn compare(&self, job_name: &str, fingerprint: TaskFingerprint) -> Option<RerunReason> {
+        Some(match self.fingerprints.get(&(job_name.to_owned(), fingerprint.key)) {
+            None => RerunReason::NoResult,
+            Some((earlier, _)) if earlier.command != fingerprint.command => RerunReason::Command,
+            Some((earlier, _)) if earlier.environment != fingerprint.environment => RerunReason::Environment,
+            Some((_, false)) => RerunReason::Unsuccessful,
+            Some((earlier, _)) if earlier.files != fingerprint.files => RerunReason::Files,
+            Some(_) => return None,
+        })
+    }
+
+    /// Fails unless all files of an earlier result are still available.
+    fn prepare_result(&self, result: &ReusedResult) -> Result<ReusedResult, RerunReason> {
+        let prepare =
+            |file: &ReusedFile| self.prepare_output(file).ok_or_else(|| RerunReason::Output(file.file.path.clone()));
+        let files = result.files.iter().map(prepare).collect::<Result<_, _>>()?;
+        Ok(ReusedResult { files, caveats: result.caveats.clone(), ran_at_ms: result.ran_at_ms })
     }
 
     /// Prepares an earlier output for being committed again. Returns `None` if it is neither intact nor restorable.
@@ -304,7 +399,8 @@ fn reusable_results(history: &BatchHistory) -> Vec<(TaskId, TaskIdentity, Arc<Re
 
 impl ReusedResult {
     fn of_group(tasks: &[TaskView<'_>]) -> Self {
-        let mut result = Self { files: Vec::new(), caveats: Vec::new() };
+        let ran_at_ms = tasks.iter().filter_map(TaskView::ran_at_ms).max().unwrap_or(0);
+        let mut result = Self { files: Vec::new(), caveats: Vec::new(), ran_at_ms };
         for task in tasks {
             let attributes_by_path = written_attributes(*task);
             for file in task.committed_files() {

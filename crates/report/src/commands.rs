@@ -7,9 +7,13 @@ use titan_spec::paths::path_to_bytes;
 use titan_store::hints::standalone_rerun_command;
 use titan_store::history::{BatchHistory, TaskView};
 
-/// Returns the command that a task runs, quoted for `sh`. Returns `None` for a task of a kernel.
+/// Returns the command that a task runs, quoted for `sh`. Returns `None` for a task of a kernel, and for one
+/// whose row is unknown.
 pub(super) fn task_command(history: &BatchHistory, task: &TaskView<'_>) -> Option<String> {
     let job = history.job(task.task.job).filter(|job| job.is_command())?;
+    if job.values.is_deferred() {
+        history.rows.get(task.task.job)?;
+    }
     let position =
         if let JobValues::Array(array) = &job.values { array.position(task.task.index) } else { task.task.index };
     // The host of a task of `--each-host` is not passed to its command.

@@ -1,69 +1,142 @@
 //! Glob expansion for inputs, and exclude patterns in `.gitignore` syntax.
 
-use std::ffi::OsStr;
-use std::fs;
-use std::os::unix::ffi::OsStrExt;
-use std::path::Path;
+use std::os::unix::ffi::OsStringExt;
+use std::path::{Path, PathBuf};
+use std::{fs, io};
 
 use ignore::gitignore::{Gitignore, GitignoreBuilder};
+use rustix::io::Errno;
 use titan_config::Diagnostic;
 use titan_config::paths::resolve_path;
 use titan_fs::temp_files::is_temp_file_name;
 use titan_proto::files::{has_glob, unescape_glob};
 
-/// Returns all paths that match `pattern`, sorted bytewise. A relative pattern is matched against the files under
-/// `root`, and yields relative paths.
-///
-/// A hidden file matches only if the corresponding pattern component starts with a dot. Titan's temporary files never
-/// match.
-pub fn expand(root: &Path, pattern: &[u8]) -> Vec<Vec<u8>> {
-    let components: Vec<&[u8]> = pattern.split(|byte| *byte == b'/').collect();
-    // Start the search in the directory that the leading wildcard-free components name. The last component is always
-    // matched against directory entries, so that only existing files are returned.
-    let literal_component_count =
-        components.iter().take_while(|component| !has_glob(component)).count().min(components.len() - 1);
-    let start_dir = unescape_glob(&components[..literal_component_count].join(&b'/'));
-    // In an absolute pattern such as `/*`, the first component is empty and stands for `/`.
-    let start_dir = if literal_component_count == 1 && start_dir.is_empty() { b"/".to_vec() } else { start_dir };
-    let mut matches = Vec::new();
-    collect_matches(root, &start_dir, &components[literal_component_count..], &mut matches);
-    matches.sort();
-    matches.dedup();
-    matches
+use crate::paths::{path_from_bytes, printable_path};
+
+/// The character classes of POSIX, and their ranges.
+const CHARACTER_CLASSES: [(&str, &str); 7] = [
+    ("[:alnum:]", "0-9A-Za-z"),
+    ("[:alpha:]", "A-Za-z"),
+    ("[:digit:]", "0-9"),
+    ("[:lower:]", "a-z"),
+    ("[:space:]", " \t-\r"),
+    ("[:upper:]", "A-Z"),
+    ("[:xdigit:]", "0-9A-Fa-f"),
+];
+
+/// The files that a glob is matched against. The empty path is the directory that relative paths start from.
+pub trait FileTree {
+    /// Returns the names in a directory, each with whether it is a directory itself, and not a symlink to one.
+    fn list(&self, dir: &[u8]) -> io::Result<Vec<(Vec<u8>, bool)>>;
+
+    /// Returns whether a path leads to a directory. Fails if the path does not exist.
+    fn is_dir(&self, path: &[u8]) -> io::Result<bool>;
+
+    fn open(&self, path: &[u8]) -> io::Result<fs::File>;
 }
 
-/// Appends the paths under `dir` that match the remaining pattern `components` to `matches`.
-fn collect_matches(root: &Path, dir: &[u8], components: &[&[u8]], matches: &mut Vec<Vec<u8>>) {
-    let Some((component, rest)) = components.split_first() else { return };
-    let is_recursive = *component == b"**";
-    if is_recursive && !rest.is_empty() {
-        collect_matches(root, dir, rest, matches);
+/// The local file system, seen from a base directory.
+pub struct LocalFiles<'a>(pub &'a Path);
+
+impl LocalFiles<'_> {
+    fn resolve(&self, path: &[u8]) -> PathBuf {
+        resolve_path(self.0, path_from_bytes(path))
     }
-    let dir_path = if dir.is_empty() { root.to_owned() } else { resolve_path(root, OsStr::from_bytes(dir)) };
-    for entry in fs::read_dir(dir_path).into_iter().flatten().flatten() {
-        let file_name = entry.file_name();
-        let file_name = file_name.as_bytes();
-        let is_hidden = file_name.starts_with(b".") && !component.starts_with(b".");
-        if is_hidden || is_temp_file_name(file_name) || !(is_recursive || fast_glob::glob_match(component, file_name)) {
+}
+
+impl FileTree for LocalFiles<'_> {
+    fn list(&self, dir: &[u8]) -> io::Result<Vec<(Vec<u8>, bool)>> {
+        let describe =
+            |entry: fs::DirEntry| (entry.file_name().into_vec(), entry.file_type().is_ok_and(|kind| kind.is_dir()));
+        fs::read_dir(self.resolve(dir))?.map(|entry| entry.map(describe)).collect()
+    }
+
+    fn is_dir(&self, path: &[u8]) -> io::Result<bool> {
+        let path = self.resolve(path);
+        path.symlink_metadata().map(|_| path.is_dir())
+    }
+
+    fn open(&self, path: &[u8]) -> io::Result<fs::File> {
+        fs::File::open(self.resolve(path))
+    }
+}
+
+#[derive(Debug, thiserror::Error)]
+#[error("cannot read directory '{}': {source}", printable_path(path))]
+pub struct UnreadableDirectory {
+    path: Vec<u8>,
+    source: io::Error,
+}
+
+/// Returns all paths that match `pattern`, sorted bytewise and spelled like the pattern.
+///
+/// As in a shell, a hidden file matches only if the corresponding pattern component starts with a dot, and a trailing
+/// slash selects directories. Titan's temporary files never match.
+pub fn expand(tree: &dyn FileTree, pattern: &[u8]) -> Result<Vec<Vec<u8>>, UnreadableDirectory> {
+    let components: Vec<&[u8]> = pattern.split(|byte| *byte == b'/').collect();
+    let mut matches = Vec::new();
+    collect_matches(tree, b"", &components, &mut matches)?;
+    matches.sort();
+    matches.dedup();
+    Ok(matches)
+}
+
+/// Appends the paths under `dir` that match the remaining pattern `components` to `matches`. Unless `dir` is empty, it
+/// ends with a slash.
+fn collect_matches(
+    tree: &dyn FileTree,
+    dir: &[u8],
+    components: &[&[u8]],
+    matches: &mut Vec<Vec<u8>>,
+) -> Result<(), UnreadableDirectory> {
+    let Some((component, rest)) = components.split_first() else { return Ok(()) };
+    if !has_glob(component) {
+        let path = [dir, &unescape_glob(component)].concat();
+        if !rest.is_empty() {
+            return collect_matches(tree, &[&path[..], b"/"].concat(), rest, matches);
+        }
+        let is_match = none_if_absent(dir, tree.is_dir(&path))?.is_some_and(|is_dir| is_dir || !component.is_empty());
+        matches.extend((is_match && !path.is_empty()).then_some(path));
+        return Ok(());
+    }
+    let is_recursive = *component == b"**";
+    if is_recursive {
+        collect_matches(tree, dir, rest, matches)?;
+    }
+    let pattern = replace_character_classes(component);
+    for (name, is_dir) in none_if_absent(dir, tree.list(dir))?.unwrap_or_default() {
+        let is_hidden = name.starts_with(b".") && !component.starts_with(b".");
+        if is_hidden || is_temp_file_name(&name) || !fast_glob::glob_match(&pattern, &name) {
             continue;
         }
-        let path = match dir {
-            b"" => file_name.to_vec(),
-            b"/" => [b"/", file_name].concat(),
-            _ => [dir, b"/", file_name].concat(),
-        };
         // `**` does not follow symlinks, because they can form cycles.
-        let is_dir = entry.file_type().is_ok_and(|file_type| file_type.is_dir());
-        if rest.is_empty() && !is_recursive {
-            matches.push(path);
-        } else if is_recursive && is_dir {
-            collect_matches(root, &path, components, matches);
-        } else if is_recursive && rest.is_empty() {
-            matches.push(path);
+        if is_recursive && is_dir {
+            collect_matches(tree, &[dir, &name, b"/"].concat(), components, matches)?;
+        } else if rest.is_empty() {
+            matches.push([dir, &name].concat());
         } else if !is_recursive {
-            collect_matches(root, &path, rest, matches);
+            collect_matches(tree, &[dir, &name, b"/"].concat(), rest, matches)?;
         }
     }
+    Ok(())
+}
+
+/// Tells a path that does not exist from one in `dir` that cannot be examined.
+fn none_if_absent<T>(dir: &[u8], result: io::Result<T>) -> Result<Option<T>, UnreadableDirectory> {
+    match result {
+        Ok(value) => Ok(Some(value)),
+        Err(error) if matches!(Errno::from_io_error(&error), Some(Errno::NOTDIR | Errno::LOOP)) => Ok(None),
+        // Only root can read `lost+found`, which has none of the user's files.
+        Err(error) if error.kind() == io::ErrorKind::NotFound || path_from_bytes(dir).ends_with("lost+found") => {
+            Ok(None)
+        }
+        Err(source) => Err(UnreadableDirectory { path: if dir.is_empty() { b"." } else { dir }.to_vec(), source }),
+    }
+}
+
+fn replace_character_classes(pattern: &[u8]) -> Vec<u8> {
+    let Ok(text) = str::from_utf8(pattern) else { return pattern.to_vec() };
+    CHARACTER_CLASSES.iter().fold(text.to_owned(), |text, (class, ranges)| text.replace(class, ranges)).into_bytes()
 }
 
 /// A validated exclude pattern in `.gitignore` syntax.
@@ -90,4 +163,26 @@ pub fn compile_excludes(root: &Path, patterns: &[String]) -> Result<Gitignore, E
         builder.add_line(None, &pattern)?;
     }
     Ok(builder.build()?)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn matches_are_those_of_the_shell() {
+        let dir = tempfile::tempdir().unwrap();
+        let sh = |script: &str| {
+            let output =
+                std::process::Command::new("sh").args(["-c", script]).env("LC_ALL", "C").current_dir(&dir).output();
+            String::from_utf8(output.unwrap().stdout).unwrap()
+        };
+        sh("mkdir -p runs/a runs/b1 runs/.c; touch runs/a/in runs/notes; ln -s a runs/link; ln -s loop runs/loop");
+        for pattern in
+            ["runs/*/", "*/", "runs/*", "./runs/*/in", "runs/*/./in", "*/a/../n*", "runs/*[[:digit:]]", "runs/a/"]
+        {
+            let matches = expand(&LocalFiles(dir.path()), pattern.as_bytes()).unwrap().join(&b' ');
+            assert_eq!(String::from_utf8(matches).unwrap(), sh(&format!("echo {pattern}")).trim(), "{pattern}");
+        }
+    }
 }

@@ -59,8 +59,10 @@ pub fn standalone_rerun_command(batch: &Batch, job_or_task: &str) -> Option<Stri
 
 fn rerun_arguments(batch: &Batch, job_or_task: &str) -> Option<String> {
     let BatchKind::File(file) = &batch.kind else { return None };
+    let arguments: String =
+        file.arguments.iter().map(|arg| format!(" {}", quote_for_message(arg.as_bytes()))).collect();
     Some(format!(
-        "{} --only {} {}",
+        "{}{arguments} --only {} {}",
         batch.host_request.as_ref().map(StoredHostRequest::format_options).unwrap_or_default(),
         quote_for_message(job_or_task.as_bytes()),
         quote_path_for_message(&file.display_path)
@@ -83,7 +85,6 @@ fn in_working_dir(batch: &Batch, command: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use titan_proto::files::BlobId;
     use titan_spec::batch::{BatchFileInfo, ClusterFileOrigin};
 
     use super::*;
@@ -102,7 +103,7 @@ mod tests {
 
     #[test]
     fn rerun_command_keeps_directory_hosts_and_store() {
-        let file = BatchFileInfo { path: "/p/a b".into(), display_path: "a b".into(), content_hash: BlobId([0; 32]) };
+        let file = BatchFileInfo { path: "/p/a b".into(), display_path: "a b".into(), ..BatchFileInfo::default() };
         let request = StoredHostRequest {
             cluster_file: Some("c.toml".into()),
             origin: Some(ClusterFileOrigin::Argument),

@@ -191,6 +191,14 @@ impl BatchStore {
         self.create_with(options, || BatchDir::create_ephemeral(&self.system, &self.dir, secret))
     }
 
+    /// Like [`Self::create_ephemeral`], but removes no expired batch, so that it does not affect the next run.
+    pub fn create_for_dry_run(&self, secret: u64) -> io::Result<BatchDir> {
+        create_private_dir_all(&self.dir)?;
+        let store_lock = open_lock_file(&self.dir.join(STORE_LOCK_FILE))?;
+        store_lock.lock()?;
+        BatchDir::create_ephemeral(&self.system, &self.dir, secret)
+    }
+
     fn create_with(
         &self,
         options: StateOptions,

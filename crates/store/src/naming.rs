@@ -333,7 +333,7 @@ mod tests {
     }
 
     fn file_kind() -> BatchKind {
-        BatchKind::File(BatchFileInfo { path: "b".into(), display_path: "b".into(), content_hash: Default::default() })
+        BatchKind::File(BatchFileInfo::default())
     }
 
     fn map() -> Example {

@@ -140,11 +140,7 @@ pub(crate) fn build_jobs(scenario: &SimScenario, version: u32) -> Vec<Job> {
         // The attempts of an idempotent job may overlap, which `Anytime` allows. A job that declares outputs has that
         // policy by default, so it is set explicitly only for jobs without outputs.
         rerun: (plan.kind == JobKind::Idempotent && !plan.files.declares_output).then_some(RerunPolicy::Anytime),
-        dependencies: plan
-            .dependency
-            .iter()
-            .map(|job| JobDependency { job: JobId(*job as u32), is_per_task: false, allows_failure: false })
-            .collect(),
+        dependencies: plan.dependency.iter().map(|job| JobDependency::on_entire_job(JobId(*job as u32))).collect(),
         service: (plan.kind == JobKind::Service).then(|| service_settings(plan)),
         ..Job::default()
     };

@@ -100,7 +100,12 @@ pub(crate) fn convert_working_dir(legacy: &LegacySpecification<'_>) -> Result<Ba
 pub(crate) fn batch_file_info(encoded_record: &[u8]) -> Option<BatchFileInfo> {
     let file = LegacyBatchRecord::decode(encoded_record).ok()?.batch_file?;
     let path = PathBuf::from(OsString::from_vec(file.path));
-    Some(BatchFileInfo { display_path: path.clone(), path, content_hash: BlobId::of(&file.text) })
+    Some(BatchFileInfo {
+        display_path: path.clone(),
+        path,
+        content_hash: BlobId::of(&file.text),
+        arguments: Vec::new(),
+    })
 }
 
 impl LegacyBatchRecord {

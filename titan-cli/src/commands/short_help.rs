@@ -25,7 +25,7 @@ const SHORTENED_COMMANDS: [(&str, &[&str]); 4] = [
         ],
     ),
     ("run", &["json", "quiet", "verbose"]),
-    ("batch", &["check", "only", "reuse", "fresh", "json", "quiet", "verbose"]),
+    ("batch", &["set", "check", "only", "reuse", "fresh", "json", "quiet", "verbose"]),
     ("resume", &["retry-failed", "timeout", "memory", "inputs", "arg-file", "json", "quiet", "verbose"]),
 ];
 

@@ -1,11 +1,15 @@
 //! The builder for a batch that is defined in a batch file.
 
+use std::ffi::OsStr;
+use std::fmt::Display;
+use std::os::unix::ffi::OsStrExt;
 use std::path::PathBuf;
 
 use titan_config::Error;
 use titan_config::cluster::Cluster;
 use titan_engine::run::EngineOptions;
 use titan_lifecycle::batch_file::{self, BatchFileRequest};
+use titan_spec::batch::job::EnvVar;
 use titan_spec::batch_file::BatchFileContext;
 
 use super::runner::{BatchRunner, empty_batch};
@@ -15,6 +19,8 @@ use super::{Batch, BatchError, Run};
 #[derive(Debug, Clone)]
 pub struct BatchFile {
     path: PathBuf,
+    variables: Vec<(String, String)>,
+    env: Vec<EnvVar>,
     reuse_results: bool,
     batch_dir: Option<PathBuf>,
 }
@@ -22,7 +28,21 @@ pub struct BatchFile {
 impl BatchFile {
     /// Creates a builder for the file at `path`. The file is not read until the batch starts.
     pub fn new(path: impl Into<PathBuf>) -> Self {
-        Self { path: path.into(), reuse_results: false, batch_dir: None }
+        Self { path: path.into(), variables: Vec::new(), env: Vec::new(), reuse_results: false, batch_dir: None }
+    }
+
+    /// Sets a variable that the file declares under `[vars]`, like `titan batch --set`.
+    #[must_use]
+    pub fn set(mut self, name: impl Into<String>, value: impl Display) -> Self {
+        self.variables.push((name.into(), value.to_string()));
+        self
+    }
+
+    /// Sets an environment variable for all jobs and services, like `titan batch --env`.
+    #[must_use]
+    pub fn env(mut self, name: impl AsRef<OsStr>, value: impl AsRef<OsStr>) -> Self {
+        self.env.push(EnvVar { name: name.as_ref().as_bytes().to_vec(), value: value.as_ref().as_bytes().into() });
+        self
     }
 
     /// Skips the tasks whose results from earlier runs of the file are still valid, like `titan batch --reuse`.
@@ -69,9 +89,11 @@ impl BatchFile {
             display_path: &self.path,
             // Run all jobs of the file, rather than only one.
             only: None,
-            context: BatchFileContext::for_cluster(cluster),
+            context: BatchFileContext { variables: self.variables, ..BatchFileContext::for_cluster(cluster) },
+            env: self.env,
         };
-        let batch = batch_file::load(batch, &request).map_err(BatchError)?;
+        // Only selecting one job causes warnings.
+        let (batch, _) = batch_file::load(batch, &request).map_err(BatchError)?;
         BatchRunner::create(batch, self.batch_dir.as_deref(), EngineOptions::default()).map_err(BatchError)
     }
 }

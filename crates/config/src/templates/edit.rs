@@ -26,7 +26,7 @@ pub enum ValueEdit {
 impl ValueEdit {
     /// Parses the operation in a placeholder, such as the `:-x` in `{1:-x}`. Returns `None` if `text` is not an edit,
     /// and an error if its regular expression is invalid.
-    pub(super) fn parse(text: &str) -> Option<Result<Self, regex_lite::Error>> {
+    pub fn parse(text: &str) -> Option<Result<Self, regex_lite::Error>> {
         let edit = Self::parse_path_edit(text).or_else(|| Self::parse_parameter_expansion(text))?;
         Some(match &edit {
             Self::ExtractOrKeep(regex) | Self::Replace { regex, .. } | Self::ChangeCase { regex, .. } => {

@@ -9,6 +9,7 @@
 //! - [`parser`]: parses the placeholders of `titan map`: `{}`, `{.}`, `{2/}`, `{#}` and so on.
 //! - [`edit`]: the additional placeholders that `--plus` enables.
 //! - [`packing`]: passes as many values to a task as fit on its command line.
+//! - `script`: the template of a shell script.
 //! - [`shell`]: quotes values for their context in a shell script.
 
 pub mod edit;
@@ -16,9 +17,8 @@ pub mod edit;
 mod fuzz;
 pub mod packing;
 pub mod parser;
+mod script;
 pub mod shell;
-
-use std::ops::Range;
 
 use serde::{Deserialize, Serialize};
 use titan_proto::command::{AgentPlaceholder, CommandArg};
@@ -26,7 +26,7 @@ use titan_proto::files::{escape_glob, has_glob};
 
 use crate::as_text;
 use edit::ValueEdit;
-use shell::QuoteContext;
+pub use script::{ShellTemplate, UnquotablePlaceholder};
 
 /// The part of a path that a placeholder expands to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -101,10 +101,19 @@ pub enum Placeholder {
         /// The port name, or `None` for the service's first port.
         port: Option<String>,
     },
+    /// A value that is the same for all tasks, such as a variable. Unlike literal text, it is quoted.
+    Constant(#[serde(with = "as_text")] Vec<u8>),
 }
 
 impl Placeholder {
-    fn selector(&self) -> Option<ValueSelector> {
+    /// Returns the constant that the placeholder expands to if `value` is a task's only value.
+    #[must_use]
+    pub fn bind(&self, value: &[u8]) -> Self {
+        Self::Constant(self.expand_values(&[value.to_vec()]).concat())
+    }
+
+    /// Returns which of a task's values the placeholder expands to.
+    pub fn selector(&self) -> Option<ValueSelector> {
         match self {
             Self::Values { selector, .. } | Self::Edited { selector, .. } => Some(*selector),
             _ => None,
@@ -127,7 +136,9 @@ impl Placeholder {
     /// the task is sent to an agent.
     fn agent_placeholder(&self) -> Option<AgentPlaceholder> {
         match self {
-            Self::Values { .. } | Self::Edited { .. } | Self::TaskNumber | Self::TaskCount(_) => None,
+            Self::Values { .. } | Self::Edited { .. } | Self::TaskNumber | Self::TaskCount(_) | Self::Constant(_) => {
+                None
+            }
             Self::Slot => Some(AgentPlaceholder::Slot),
             Self::Address => Some(AgentPlaceholder::Address),
             Self::Port(name) => Some(AgentPlaceholder::Port(name.clone())),
@@ -199,14 +210,21 @@ impl Template {
         self.segments.push(TemplateSegment::Placeholder(placeholder));
     }
 
+    /// Returns the placeholders, in order.
+    pub fn placeholders(&self) -> impl Iterator<Item = &Placeholder> {
+        self.segments.iter().filter_map(|segment| match segment {
+            TemplateSegment::Placeholder(placeholder) => Some(placeholder),
+            TemplateSegment::Text(_) => None,
+        })
+    }
+
+    /// Returns `true` if the expansion can differ between tasks.
     pub fn has_placeholders(&self) -> bool {
-        self.segments.iter().any(|segment| matches!(segment, TemplateSegment::Placeholder(_)))
+        self.placeholders().any(|placeholder| !matches!(placeholder, Placeholder::Constant(_)))
     }
 
     fn selectors(&self) -> impl Iterator<Item = ValueSelector> {
-        self.segments.iter().filter_map(|segment| {
-            if let TemplateSegment::Placeholder(placeholder) = segment { placeholder.selector() } else { None }
-        })
+        self.placeholders().filter_map(Placeholder::selector)
     }
 
     /// Returns the number of placeholders that expand to task values.
@@ -318,6 +336,7 @@ impl Template {
             };
             match placeholder {
                 Placeholder::TaskNumber => arg.text.extend(quote(index, &[task_number.to_string().into_bytes()])),
+                Placeholder::Constant(value) => arg.text.extend(quote(index, std::slice::from_ref(value))),
                 Placeholder::TaskCount(task_count) => {
                     arg.text.extend(quote(index, &[task_count.to_string().into_bytes()]));
                 }
@@ -366,9 +385,17 @@ impl Template {
         }
     }
 
-    /// Expands the template into a new template without placeholders.
-    pub fn expand_to_literal(&self, values: &[Vec<u8>], task_number: u64) -> Self {
-        Self::from(&self.expand_text(values, task_number)[..])
+    /// Replaces the placeholders for a task's values and number with constants.
+    #[must_use]
+    pub fn bind(&self, values: &[Vec<u8>], task_number: u64) -> Self {
+        let bind = |segment: &TemplateSegment| match segment {
+            TemplateSegment::Text(_) => segment.clone(),
+            TemplateSegment::Placeholder(_) => {
+                let text = Self { segments: vec![segment.clone()] }.expand_text(values, task_number);
+                TemplateSegment::Placeholder(Placeholder::Constant(text))
+            }
+        };
+        Self { segments: self.segments.iter().map(bind).collect() }
     }
 }
 
@@ -382,81 +409,6 @@ impl ValueSelector {
             Self::FromEnd(position) => values.len().checked_sub(position).and_then(value_at),
         };
         selected.unwrap_or_default()
-    }
-}
-
-/// A shell script template, together with the quoting context of each placeholder.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ShellTemplate {
-    #[serde(rename = "line")]
-    template: Template,
-    #[serde(rename = "places")]
-    quote_contexts: Vec<QuoteContext>,
-}
-
-/// A placeholder in a position where its value cannot be quoted safely.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct UnquotablePlaceholder {
-    /// Zero-based index among the template's placeholders.
-    pub index: usize,
-    pub reason: &'static str,
-}
-
-impl ShellTemplate {
-    /// Determines the quoting context of each placeholder. Fails if a value could not be quoted safely.
-    pub fn new(template: Template) -> Result<Self, UnquotablePlaceholder> {
-        let mut script: Vec<u8> = Vec::new();
-        let mut ranges: Vec<Range<usize>> = Vec::new();
-        for segment in &template.segments {
-            match segment {
-                TemplateSegment::Text(text) => script.extend_from_slice(text),
-                TemplateSegment::Placeholder(_) => {
-                    // The shell scanner skips these ranges, so any stand-in text will do.
-                    ranges.push(script.len()..script.len() + 2);
-                    script.extend_from_slice(b"{}");
-                }
-            }
-        }
-        let quote_contexts = shell::quote_contexts(&script, &ranges).map_err(|error| UnquotablePlaceholder {
-            index: ranges.iter().position(|range| range.start == error.offset).unwrap_or(0),
-            reason: error.reason,
-        })?;
-        Ok(Self { template, quote_contexts })
-    }
-
-    /// Returns the script that consists of a task's values.
-    pub fn of_values() -> Self {
-        let mut template = Template::default();
-        template.push_placeholder(Placeholder::Values {
-            selector: ValueSelector::Joined,
-            part: PathPart::Full,
-            width: 0,
-        });
-        Self { template, quote_contexts: vec![QuoteContext::Script] }
-    }
-
-    /// Returns `true` for the result of [`Self::of_values`].
-    pub fn is_of_values(&self) -> bool {
-        self.quote_contexts == [QuoteContext::Script]
-    }
-
-    pub fn template(&self) -> &Template {
-        &self.template
-    }
-
-    /// Returns `true` if every value placeholder is a standalone, unquoted shell word.
-    pub fn has_only_standalone_placeholders(&self) -> bool {
-        let placeholders = self.template.segments.iter().filter_map(|segment| {
-            if let TemplateSegment::Placeholder(placeholder) = segment { Some(placeholder) } else { None }
-        });
-        placeholders
-            .zip(&self.quote_contexts)
-            .all(|(placeholder, context)| placeholder.selector().is_none() || *context == QuoteContext::Word)
-    }
-
-    /// Expands the script, quoting each value for its context.
-    pub fn expand(&self, values: &[Vec<u8>], task_number: u64) -> CommandArg {
-        self.template.expand_with(values, task_number, |index, values| shell::quote(values, self.quote_contexts[index]))
     }
 }
 

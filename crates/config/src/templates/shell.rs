@@ -7,6 +7,7 @@ mod interpreter;
 pub mod lint;
 mod messages;
 mod scanner;
+pub mod words;
 
 use serde::{Deserialize, Serialize};
 

@@ -90,6 +90,12 @@ impl ColumnFormat {
         Ok(Self { separator, quote_mode, trims_cells: true })
     }
 
+    /// Creates the format that spreadsheets export. Tab-separated files often have literal quotes.
+    pub(super) fn for_spreadsheet(separator: u8) -> Self {
+        let quote_mode = if separator == b'\t' { QuoteMode::Balanced(separator) } else { QuoteMode::Strict(separator) };
+        Self { separator: ColumnSeparator::Text(vec![separator]), quote_mode, trims_cells: true }
+    }
+
     /// Creates the tab-separated format, which applies if the user specified `--header` but no separator.
     pub fn tab_separated() -> Self {
         Self {

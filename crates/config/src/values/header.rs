@@ -36,6 +36,11 @@ impl TableHeader {
         Self::new(source_name, 1, line.as_bytes(), &cells)
     }
 
+    /// Quotes the header with its location, such as "'a,b' in line 3 of runs.csv".
+    pub(super) fn describe(&self) -> String {
+        format!("'{}' in {}", self.line, self.location)
+    }
+
     pub fn names(&self) -> &[Vec<u8>] {
         &self.names
     }

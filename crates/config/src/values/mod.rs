@@ -5,6 +5,7 @@
 //! - [`lines`], `table`: read a file or pipe incrementally, one value or one table row at a time.
 //! - [`columns`], `quoted`: split a row into cells.
 //! - [`header`]: column names; `preamble`: the text above them.
+//! - [`named_table`]: reads an entire table whose columns become the placeholders of a batch file.
 //! - `shuffle`: a random order of the tasks.
 //! - [`split`], [`records`]: split a byte stream into chunks of complete records.
 //! - `error`: errors from reading values.
@@ -14,6 +15,7 @@ pub mod combine;
 mod error;
 pub mod header;
 pub mod lines;
+pub mod named_table;
 mod preamble;
 mod quoted;
 pub mod records;

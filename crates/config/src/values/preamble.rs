@@ -75,6 +75,11 @@ impl Preamble {
             2 => "add --skip-first-line".to_owned(),
             number => format!("skip it with: tail -n +{number} FILE | titan map …"),
         };
+        self.hint_with(&skip)
+    }
+
+    /// Like [`Self::hint`], with another way to `skip` the preamble.
+    pub(super) fn hint_with(&self, skip: &str) -> String {
         let keep = if self.is_header_wider { "give every column a name" } else { "put a row with numbers first" };
         format!("{skip}; if it is no title, {keep}")
     }

@@ -43,6 +43,8 @@ pub(super) struct TableReader {
     /// Whether a warning about a row with too few cells has been issued. Each table gets at most one.
     has_warned: bool,
     has_failed: bool,
+    /// Whether a short row or a doubtful title is an error instead of a warning.
+    is_strict: bool,
 }
 
 impl TableReader {
@@ -57,12 +59,18 @@ impl TableReader {
             header: None,
             has_warned: false,
             has_failed: false,
+            is_strict: false,
         }
     }
 
     /// Makes the reader skip or refuse any text above the header.
     pub(super) fn detect_preamble(&mut self) {
         self.layout = TableLayout::Unknown;
+    }
+
+    /// Makes the reader refuse what it would otherwise warn about.
+    pub(super) fn make_strict(&mut self) {
+        self.is_strict = true;
     }
 
     /// Skips the first line, unless it is needed to recognize a sample sheet.
@@ -85,7 +93,7 @@ impl TableReader {
             }
             // A title is not skipped, because a wrong guess would silently drop rows.
             if let Some(preamble) = self.find_preamble(&row, is_file || preamble::may_be_title(&row.2)) {
-                if preamble.is_certain {
+                if preamble.is_certain || self.is_strict {
                     return Err(self.line_reader.error_at(row.0, RowError::Preamble(preamble)));
                 }
                 self.line_reader.warn_at(row.0, &format!("{preamble}: {}", preamble.hint()));
@@ -204,6 +212,10 @@ impl TableReader {
             }
             return Ok(Some(cells));
         };
+        if self.is_strict && cells.len() < header.names().len() {
+            let error = RowError::TooShort { column_count: cells.len(), header_column_count: header.names().len() };
+            return Err(self.line_reader.error_at(line_number, error));
+        }
         let warning = header.fit_row(&mut cells).map_err(|error| self.line_reader.error_at(line_number, error))?;
         if let Some(warning) = warning.filter(|_| !std::mem::replace(&mut self.has_warned, true)) {
             self.line_reader.warn_at(line_number, &warning);

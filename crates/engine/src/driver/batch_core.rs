@@ -161,6 +161,7 @@ impl<'a> BatchCore<'a> {
             ManagerEffect::Send { .. }
             | ManagerEffect::Report(_)
             | ManagerEffect::CloseSession { .. }
+            | ManagerEffect::ReadRows { .. }
             | ManagerEffect::AcceptResult { is_empty: true, .. } => {}
             ManagerEffect::AcceptResult { attempt, task, .. } => {
                 self.spool.assign(attempt, task).unwrap_or_else(|error| self.stop_with_write_error(error));

@@ -3,10 +3,10 @@
 //!
 //! Before an attempt of a command is sent to its agent, it is *staged*: its input files are listed and hashed.
 
-use titan_manager::journal::{JournalEntry, TaskIdentity, TimelineEvent};
+use titan_manager::journal::{JournalEntry, TimelineEvent};
 use titan_manager::{ManagerEffect, ManagerEvent, ManagerRecord, ManagerReport, TaskLifecycle, TaskOutcome, WorkerId};
 use titan_project::files::check::OutputCheck;
-use titan_proto::files::BlobId;
+use titan_project::reuse::TaskSignature;
 use titan_proto::id::{AttemptId, TaskId};
 use titan_proto::message::{AttemptOutcome, ResultSummary, TaskPayload, ToAgent, ToManager};
 
@@ -21,6 +21,7 @@ impl BatchDriver<'_> {
                 self.trace_message(worker, /* is_outgoing */ true, &message);
                 self.send_to_worker(worker, message);
             }
+            ManagerEffect::ReadRows { job } => self.start_reading_rows(job),
             ManagerEffect::CloseSession { worker } => {
                 if let Some(mut handle) = self.workers.remove(&worker) {
                     handle.outbox.push(WorkerCommand::CloseSession);
@@ -80,9 +81,9 @@ impl BatchDriver<'_> {
     }
 
     fn dispatch_staged(&mut self, staged: StagedAttempt) {
-        let StagedAttempt { worker, attempt, task, identities, prepared_start } = staged;
+        let StagedAttempt { worker, attempt, task, signature, prepared_start } = staged;
         match prepared_start {
-            Ok(_) if self.try_reuse_outputs(task, &identities) => self.complete_without_running(worker, attempt),
+            Ok(_) if self.try_reuse_outputs(task, signature.as_ref()) => self.complete_without_running(worker, attempt),
             Ok(prepared) => self.send_or_return(worker, attempt, prepared),
             Err(error) => self.inject_outcome(worker, attempt, AttemptOutcome::failed(error.to_string())),
         }
@@ -114,18 +115,17 @@ impl BatchDriver<'_> {
         }
     }
 
-    /// Returns true if the outputs of an earlier batch are reused, so that the task need not run.
-    ///
-    /// `identities` are the hashes of the task's command and inputs under which a result is looked up. The first one is
-    /// the task's own, and is journaled so that later batches can reuse its result.
-    fn try_reuse_outputs(&mut self, task: TaskId, identities: &[BlobId]) -> bool {
-        let identity = identities.first().copied().map(TaskIdentity::from_sha256);
-        self.core.journal.append(identity.map(|identity| JournalEntry::TaskIdentified { task, identity }), None);
-        self.settings.reuse_cache.try_reuse(
-            task,
-            identities,
-            self.job_tasks[task.job.0 as usize].order_only_dependencies(),
-        )
+    /// Returns true if the outputs of an earlier batch are reused, so that the task need not run. Journals the task's
+    /// signature, so that later batches can reuse its result.
+    fn try_reuse_outputs(&mut self, task: TaskId, signature: Option<&TaskSignature>) -> bool {
+        let Some(signature) = signature else { return false };
+        let ran_at_ms = self.settings.reuse_cache.try_reuse(task, signature, self.staging.versions()).ok();
+        let entries = [
+            JournalEntry::TaskIdentified { task, identity: signature.identity() },
+            JournalEntry::TaskFingerprinted { task, fingerprint: signature.fingerprint, ran_at_ms },
+        ];
+        self.core.journal.append(entries, None);
+        ran_at_ms.is_some()
     }
 
     /// Reports an attempt as completed with an empty result.
@@ -213,11 +213,8 @@ impl BatchDriver<'_> {
             self.record_timeline_events(vec![TimelineEvent::CheckpointRestored { task, attempt }]);
         }
         let job_tasks = superseded_job_tasks.as_ref().unwrap_or(&self.job_tasks[task.job.0 as usize]);
-        let partial_identity = job_tasks.identity(task.index);
-        let files = job_tasks.files(task.index);
         match job_tasks.payload(task.index) {
             TaskPayload::Command(command) => {
-                let has_shared_inputs = job_tasks.has_shared_inputs();
                 let request = StagingRequest {
                     worker,
                     is_local,
@@ -227,18 +224,15 @@ impl BatchDriver<'_> {
                     task,
                     attempt_count,
                     command,
-                    files,
-                    has_shared_inputs,
-                    partial_identity,
                 };
-                if let Some(staged) = self.staging.stage(request) {
+                if let Some(staged) = self.staging.stage(request, &**job_tasks) {
                     self.dispatch_staged(staged);
                 }
             }
-            _ if files.is_ok() && self.try_reuse_outputs(task, partial_identity.as_slice()) => {
-                self.complete_without_running(worker, attempt);
-            }
-            payload => match files {
+            payload => match job_tasks.files(task.index).map(|_| job_tasks.signature(task.index)) {
+                Ok(signature) if self.try_reuse_outputs(task, signature.as_ref()) => {
+                    self.complete_without_running(worker, attempt);
+                }
                 Ok(_) => self.queue_command(
                     worker,
                     WorkerCommand::Send(ToAgent::Start { attempt, task, attempt_count, payload }),

@@ -256,6 +256,7 @@ impl BatchDriver<'_> {
                     self.publish_task_count();
                 }
                 FeedEvent::TaskCancelled { task } => self.handle_event(ManagerEvent::CancelTask { task }),
+                FeedEvent::RowsRead { job, rows } => self.on_rows_read(job, rows),
                 FeedEvent::Closed { job } => self.handle_event(ManagerEvent::Close { job }),
                 FeedEvent::Failed { job, error } => {
                     self.notify(&Notification::FeedFailed { reason: error.to_string() });

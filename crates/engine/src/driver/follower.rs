@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
 
-use titan_manager::journal::{AddedHost, JournalEntry, OutputCaveat, OutputNoteKind, TimelineEvent};
+use titan_manager::journal::{AddedHost, JournalEntry, JournaledRows, RowChunk, TimelineEvent};
 use titan_manager::{
     AcceptedResult, Backpressure, FinishReason, ManagerEffect, ManagerEvent, ManagerRecord, ManagerReport, TaskOutcome,
 };
@@ -23,7 +23,7 @@ use super::batch_core::BatchCore;
 use super::notification::Notification;
 use super::{BatchDisposition, REFRESH_INTERVAL, RunReport};
 use crate::sinks::is_disk_unwritable;
-use crate::tasks::JobTasks;
+use crate::tasks::{JobTasks, rows};
 
 /// An event from the download of a detached batch.
 #[derive(Debug)]
@@ -55,6 +55,7 @@ pub(crate) struct JournalFollower<'a> {
     job_tasks: Vec<Arc<dyn JobTasks>>,
     /// The versions of the output files that tasks have committed, with the notes on them.
     committed_outputs: SharedVersionIndex,
+    rows: JournaledRows,
     /// When each task finished on its host. A task is removed once its outcome is delivered.
     task_finished_at_ms: BTreeMap<TaskId, u64>,
     /// When the leader wrote the record that is currently being replayed.
@@ -69,11 +70,13 @@ impl<'a> JournalFollower<'a> {
         core: BatchCore<'a>,
         job_tasks: Vec<Arc<dyn JobTasks>>,
         committed_outputs: SharedVersionIndex,
+        rows: JournaledRows,
     ) -> Self {
         Self {
             core,
             job_tasks,
             committed_outputs,
+            rows,
             task_finished_at_ms: BTreeMap::new(),
             current_record_at_ms: None,
             has_leader_finished: false,
@@ -187,18 +190,14 @@ impl<'a> JournalFollower<'a> {
                 }
                 JournalEntry::ManagerStarted { .. }
                 | JournalEntry::MoreJobs(_)
+                | JournalEntry::TaskIdentified { .. }
+                | JournalEntry::TaskFingerprinted { .. }
                 | JournalEntry::ServiceUpdated { .. }
                 | JournalEntry::CancelRequested => {
                     self.core.journal.append([entry], None);
                 }
-                // Copy the notes about edited or conflicting inputs, because only the leader knows which inputs it
-                // passed to tasks.
-                JournalEntry::Output(ref note)
-                    if matches!(
-                        note.kind,
-                        OutputNoteKind::Caveat(OutputCaveat::Edited | OutputCaveat::ContestedCache)
-                    ) =>
-                {
+                JournalEntry::RowsRead(chunk) => self.replay_rows(chunk),
+                JournalEntry::Output(ref note) if note.kind.is_about_input() => {
                     self.committed_outputs.lock().add_note(note);
                     self.core.journal.append([entry], None);
                 }
@@ -210,6 +209,15 @@ impl<'a> JournalFollower<'a> {
         // next download must replay that entry.
         if !self.has_leader_finished {
             self.core.journal.append([JournalEntry::Downloaded { results_position, entries_position }], None);
+        }
+    }
+
+    fn replay_rows(&mut self, chunk: RowChunk) {
+        let job = chunk.job;
+        self.core.append_entry(JournalEntry::RowsRead(chunk.clone()));
+        if let Some(rows) = self.rows.add(chunk) {
+            let event = rows::install(job, rows.to_vec(), &*self.job_tasks[job.0 as usize], &self.committed_outputs);
+            self.handle_event(event.expect("the leader has joined the same rows"));
         }
     }
 

@@ -83,7 +83,7 @@ impl BatchDriver<'_> {
             }
             _ => true,
         };
-        if rejection.is_none() && (!is_done_draining || manager.counts().is_growing) {
+        if rejection.is_none() && (!is_done_draining || manager.has_open_jobs()) {
             return None;
         }
         match (std::mem::take(&mut self.handover), rejection) {
@@ -121,9 +121,11 @@ impl BatchDriver<'_> {
             *last_growth = (counts.total, Instant::now());
         }
         let has_pipe_timed_out = self.directory.saved_pipe().is_some() && started_at.elapsed() > PIPE_TIMEOUT;
-        (counts.is_growing && (has_pipe_timed_out || last_growth.1.elapsed() > VALUES_IDLE_TIMEOUT)).then(|| {
-            Refusal::new("it is still waiting for more input values").with_hint("detach it once its input has ended")
-        })
+        (self.core.manager.has_open_jobs() && (has_pipe_timed_out || last_growth.1.elapsed() > VALUES_IDLE_TIMEOUT))
+            .then(|| {
+                Refusal::new("it is still waiting for more input values")
+                    .with_hint("detach it once its input has ended")
+            })
     }
 
     /// Undoes the steps of a handover: restores the read-ahead limit on values, and stops draining hosts. A request

@@ -7,6 +7,7 @@
 //! - [`follower`]: replays another manager's journal instead of driving agents.
 //! - [`events`]: turns inputs into manager events. [`effects`]: performs the effects that involve agents.
 //! - [`requests`], [`control`], [`additions`], [`service_updates`]: handle client requests.
+//! - [`fan_out`]: reads the rows of jobs from the outputs of others.
 //! - [`finish`]: stops the sinks and the agents after the event loop.
 //! - [`handover`]: passes the running batch to the next manager, for `titan detach`.
 //! - [`supervisor`], [`session`], [`handshake`], [`backoff`], [`disconnect`]: the Tokio task that supervises each host.
@@ -28,6 +29,7 @@ mod control;
 mod disconnect;
 mod effects;
 mod events;
+pub(crate) mod fan_out;
 mod finish;
 pub mod follower;
 mod handover;
@@ -73,6 +75,7 @@ use additions::HostAdditions;
 use allocations::AllocationPools;
 use batch_core::BatchCore;
 use clock::SleepDetector;
+use fan_out::RowReads;
 use handover::HandoverPhase;
 use messages::{HostEvent, WorkerCommand};
 use notification::Notification;
@@ -138,6 +141,8 @@ pub(crate) struct DriverInputs {
     pub host_events: mpsc::Receiver<HostEvent>,
     /// Events from the task feeds, which create tasks as their input values are read.
     pub feed_events: mpsc::Receiver<FeedEvent>,
+    /// Reports on `feed_events` too.
+    pub row_reads: RowReads,
     pub requests: mpsc::Receiver<RequestEnvelope>,
 }
 

@@ -3,6 +3,7 @@
 
 use std::fmt;
 
+use titan_manager::TaskCounts;
 use titan_manager::WorkerId;
 use titan_manager::journal::{JournalEntry, TimelineEvent};
 use titan_system::now_ms;
@@ -48,7 +49,9 @@ impl BatchDriver<'_> {
             wait_reasons.extend(
                 manager.lease_wait().map(|_| "tasks are waiting for an unresponsive host's lease to expire".to_owned()),
             );
-            let events = self.timeline.sample(&manager.counts(), wait_reasons);
+            // A job that fans out waits for its dependencies, not for input values.
+            let counts = TaskCounts { is_growing: manager.has_open_jobs(), ..manager.counts() };
+            let events = self.timeline.sample(&counts, wait_reasons);
             self.notify_traffic();
             self.record_timeline_events(events);
         }

@@ -8,7 +8,7 @@ use titan_project::commit::Committer;
 use titan_project::files::{OutputReport, SharedVersionIndex};
 use titan_project::snapshot::InputSnapshot;
 use titan_proto::id::{JobId, TaskId};
-use titan_spec::batch::RunSpec;
+use titan_spec::batch::{Batch, RunSpec};
 use titan_spec::paths::path_from_bytes;
 use titan_store::journal::RecoveryScope;
 use titan_store::mailbox;
@@ -19,6 +19,7 @@ use tokio::time::Instant;
 
 use super::{BatchFuture, PreparedBatch};
 use crate::driver::batch_core::BatchCore;
+use crate::driver::fan_out::RowReads;
 use crate::driver::follower::{DownloadEvent, JournalFollower};
 use crate::driver::output_locations::OutputLocations;
 use crate::driver::service_updates::ServiceVersions;
@@ -48,13 +49,13 @@ impl<'a> PreparedBatch<'a> {
         'a: 'f,
     {
         Box::pin(async move {
-            let directory = self.directory;
+            let Self { batch, directory, .. } = self;
             let committer = self.local_committer();
             let (sink_thread, kernel_outputs) = self.start_delivering_sinks(&committer, reporter)?;
             let (request_sender, requests) = RequestSender::channel();
             let batch_future = self.drive(observer, sink_thread, committer.versions.clone(), requests, shutdown);
             let report = mailbox::serve_during(directory.path(), request_sender, batch_future).await?;
-            Ok(commit_and_report_outputs(report, kernel_outputs, &committer))
+            Ok(commit_and_report_outputs(report, kernel_outputs, &committer, batch))
         })
     }
 
@@ -100,15 +101,17 @@ impl<'a> PreparedBatch<'a> {
                 .for_each(|(attempt, task)| sink_thread.on_attempt_started(attempt, task));
             let config = ManagerConfig { is_follower: true, ..self.manager_config() };
             let job_tasks = self.jobs.iter().map(|job| job.tasks.to_job_tasks()).collect();
+            let specs = self.job_specs(&committer.versions.lock().order);
+            let rows = std::mem::take(&mut self.recovered.rows);
             let manager = Manager::resumed(config, self.recovered);
             let batch_core = BatchCore::new(manager, &self.host_names, self.directory, sink_thread, observer);
             let mut initial_events: Vec<ManagerEvent> =
                 (0..self.host_names.len() as u32).map(|id| ManagerEvent::HostStarting { host: HostId(id) }).collect();
-            initial_events.push(ManagerEvent::Submit(self.jobs.into_iter().map(|job| job.spec).collect()));
+            initial_events.push(ManagerEvent::Submit(specs));
             initial_events.extend(self.value_sources.iter().map(|(job, _)| ManagerEvent::Close { job: *job }));
-            let follower = JournalFollower::new(batch_core, job_tasks, committer.versions.clone());
+            let follower = JournalFollower::new(batch_core, job_tasks, committer.versions.clone(), rows);
             let report = follower.run(initial_events, downloads, shutdown).await;
-            Ok(commit_and_report_outputs(report, kernel_outputs, &committer))
+            Ok(commit_and_report_outputs(report, kernel_outputs, &committer, self.batch))
         })
     }
 
@@ -124,28 +127,12 @@ impl<'a> PreparedBatch<'a> {
         self.restore_tasks();
         self.start_epoch().await?;
         let live_backlog = sink_thread.live_backlog();
-        let feed_events = self.start_feeds()?;
-        let (specs, job_tasks): (Vec<_>, Vec<_>) =
-            self.jobs.iter().map(|job| (job.spec.clone(), job.tasks.to_job_tasks())).unzip();
+        let (feed_sender, feed_events) = self.start_feeds()?;
+        let specs = self.job_specs(&committed_versions.lock().order);
+        let job_tasks: Vec<_> = self.jobs.iter().map(|job| job.tasks.to_job_tasks()).collect();
         let service_versions = ServiceVersions::restore(self.batch, self.directory, &self.recovered, &job_tasks);
-        let has_task_identities =
-            specs.iter().zip(&job_tasks).any(|(spec, tasks)| spec.task_count > 0 && tasks.identity(0).is_some());
-        self.snapshot
-            .iter_mut()
-            .for_each(|snapshot| snapshot.record_python_environment_hash(self.batch, self.directory.path()));
-        self.options.reuse.register_current_batch(self.batch, self.directory.path(), self.snapshot.as_mut().ok());
-        let snapshot = std::mem::replace(&mut self.snapshot, Ok(InputSnapshot::default()));
         let output_locations = OutputLocations::new(self.batch, committed_versions.clone());
-        let staging = TaskStaging::new(
-            self.batch.root.clone(),
-            self.directory,
-            snapshot,
-            committed_versions,
-            has_task_identities,
-        );
-        for (path, blob) in &self.options.input_hashes {
-            staging.hasher().add_known_hash(path, *blob);
-        }
+        let staging = self.create_staging(committed_versions);
         let checkpoints = staging.checkpoints().clone();
         let config = self.manager_config();
         let is_cancelled = self.recovered.is_cancel_requested;
@@ -176,10 +163,26 @@ impl<'a> PreparedBatch<'a> {
         };
         drop(self.jobs);
         let jobs = DriverJobs { job_tasks, staging, output_locations, services: service_versions };
-        let driver_inputs = DriverInputs { host_events, feed_events, requests };
+        let driver_inputs = DriverInputs { host_events, feed_events, row_reads: RowReads::new(feed_sender), requests };
         Ok(BatchDriver::new(batch_core, self.directory, settings, jobs, hosts, driver_inputs, warnings)
             .run(specs, is_cancelled, shutdown)
             .await)
+    }
+
+    /// Creates the staging state, which takes over the snapshot.
+    pub(super) fn create_staging(&mut self, versions: SharedVersionIndex) -> TaskStaging {
+        let has_signatures =
+            self.jobs.iter().any(|job| job.spec.task_count > 0 && job.tasks.to_job_tasks().signature(0).is_some());
+        let mut snapshot = std::mem::replace(&mut self.snapshot, Ok(InputSnapshot::default()));
+        if let Ok(snapshot) = &mut snapshot {
+            snapshot.record_python_environment_hash(self.batch, self.directory.path());
+        }
+        self.options.reuse.register_current_batch(self.batch, self.directory.path(), snapshot.as_mut().ok());
+        let staging = TaskStaging::new(self.batch, self.directory, snapshot, versions, has_signatures);
+        for (path, blob) in &self.options.input_hashes {
+            staging.hasher().add_known_hash(path, *blob);
+        }
+        staging
     }
 
     /// Returns the maximum time that stopping the batch takes. Services stop one after another, after all other tasks.
@@ -195,6 +198,7 @@ fn commit_and_report_outputs(
     mut report: RunReport,
     kernel_outputs: Option<KernelOutputs>,
     committer: &Committer,
+    batch: &Batch,
 ) -> RunReport {
     let completion = report.completion.filter(|completion| {
         completion.reason.is_done() && report.sink_reports.is_some() && report.shutdown_reason.is_none()
@@ -225,6 +229,7 @@ fn commit_and_report_outputs(
     }
     report.output_report = OutputReport::new(
         &committer.versions.lock(),
+        &batch.jobs,
         &committer.project.root,
         completion.is_some() && report.output_files.is_ok(),
     );

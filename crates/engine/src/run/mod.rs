@@ -5,6 +5,7 @@
 //! adopt their running attempts.
 //!
 //! - [`drive`]: runs the batch, or downloads its results.
+//! - [`forecast`]: predicts which tasks `--reuse` would run.
 //! - [`mod@hosts`]: builds the manager's configuration and the supervisor of each host.
 //! - [`jobs`]: validates jobs before any of them runs.
 //! - [`reopen`]: decides which finished tasks run again.
@@ -12,6 +13,7 @@
 //! - [`values`]: reads the values from which tasks are created.
 
 mod drive;
+pub mod forecast;
 mod hosts;
 mod jobs;
 mod reopen;
@@ -35,7 +37,7 @@ use titan_project::snapshot::InputSnapshot;
 use titan_proto::files::BlobId;
 use titan_proto::id::{Epoch, JobId};
 use titan_proto::message::JobPayload;
-use titan_spec::batch::{Batch, JobValues};
+use titan_spec::batch::{Batch, JobValues, TaskArray};
 use titan_store::dir::BatchDir;
 use titan_store::naming::TaskNaming;
 use titan_store::versions::VersionStore;
@@ -136,7 +138,7 @@ impl<'a> PreparedBatch<'a> {
                     prepared.options.dynamic_values.take().map_or(ValueFeedSource::Closed, ValueFeedSource::Continued),
                     None,
                 ),
-                JobValues::Array(_) | JobValues::OnHost(_) => continue,
+                JobValues::Array(_) | JobValues::OnHost(_) | JobValues::Deferred(_) => continue,
             };
             let source = match prepared.options.value_observer.take() {
                 Some(observer) => source.inspect(observer),
@@ -195,6 +197,11 @@ impl<'a> PreparedBatch<'a> {
         let mut jobs = jobs.collect::<Result<Vec<_>, _>>()?;
         jobs.extend(options.part_receiver.as_ref().map(|receiver| receiver.parts.prepare_job()));
         check_jobs(batch, &jobs)?;
+        for (id, job) in (0..).map(JobId).zip(&jobs) {
+            if let Some(rows) = recovered.rows.get(id) {
+                job.tasks.to_job_tasks().set_rows(Arc::new(TaskArray::from_rows(rows.to_vec())));
+            }
+        }
         let scheduler = batch.settings.apply_to(&batch.cluster.scheduler);
         Ok(Self {
             batch,

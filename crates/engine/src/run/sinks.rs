@@ -8,7 +8,8 @@ use titan_project::commit::{Committer, ProjectContext};
 use titan_project::files::SharedVersionIndex;
 use titan_proto::id::JobId;
 use titan_spec::batch::RunSpec;
-use titan_spec::batch::job::{OutputTarget, task_order};
+use titan_spec::batch::job::OutputTarget;
+use titan_spec::order::TaskOrder;
 use titan_store::detached::DetachRecord;
 
 use super::{PreparedBatch, job_display_info};
@@ -35,7 +36,6 @@ impl PreparedBatch<'_> {
     pub(super) fn create_committer(&self, started_at_ms: Option<u64>) -> Arc<Committer> {
         let job_display_info = job_display_info(&self.jobs);
         let jobs_with_successors = self.batch.jobs_with_consumed_outputs();
-        let order = task_order(self.batch.jobs.iter().zip(job_display_info.iter().map(|job| job.group_size)));
         let outputs_become_shared_inputs = started_at_ms.is_some() && self.batch.has_downstream_shared_inputs();
         let is_detached_download = started_at_ms.is_some() && DetachRecord::read(self.directory.path()).is_some();
         let project = ProjectContext {
@@ -46,7 +46,12 @@ impl PreparedBatch<'_> {
             outputs_become_shared_inputs,
             is_detached_download,
         };
-        Arc::new(Committer::new(project, SharedVersionIndex::restore(order, &self.recovered), self.directory))
+        Arc::new(Committer::new(project, self.restore_versions(), self.directory))
+    }
+
+    pub(super) fn restore_versions(&self) -> SharedVersionIndex {
+        let jobs = self.batch.jobs.iter().zip(self.jobs.iter().map(|job| job.spec.group_size));
+        SharedVersionIndex::restore(TaskOrder::new(jobs, &self.recovered.rows), &self.recovered)
     }
 
     /// Starts the sinks that deliver all results. For a single kernel run, also returns the outputs that its tasks

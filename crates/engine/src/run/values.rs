@@ -5,10 +5,11 @@ use std::sync::Arc;
 use titan_config::Error;
 use titan_config::values::ignore_warnings;
 use titan_config::values::split::InputChunk;
-use titan_manager::ManagerRecord;
 use titan_manager::journal::JournalEntry;
+use titan_manager::{JobSpec, ManagerRecord};
 use titan_proto::id::{JobId, TaskId};
 use titan_spec::batch::{JobValues, ValueLists};
+use titan_spec::order::TaskOrder;
 use titan_store::saved_pipe::SavedPipe;
 use titan_store::values;
 use titan_system::now_ms;
@@ -49,8 +50,19 @@ impl PreparedBatch<'_> {
         }
     }
 
-    /// Starts the threads that read values, and returns the channel on which they report new tasks.
-    pub(super) fn start_feeds(&mut self) -> Result<mpsc::Receiver<FeedEvent>, Error> {
+    /// Returns the jobs to submit to the manager, with the rows and the joins that are known.
+    pub(super) fn job_specs(&self, order: &TaskOrder) -> Vec<JobSpec> {
+        let complete = |(id, job): (JobId, &PreparedJob)| match order.task_count_and_joins(id) {
+            Some((task_count, joins)) => {
+                JobSpec { task_count, joins: joins.clone(), awaits_rows: false, ..job.spec.clone() }
+            }
+            None => job.spec.clone(),
+        };
+        (0..).map(JobId).zip(&self.jobs).map(complete).collect()
+    }
+
+    /// Starts the threads that read values, and returns both ends of the channel on which they report new tasks.
+    pub(super) fn start_feeds(&mut self) -> Result<(mpsc::Sender<FeedEvent>, mpsc::Receiver<FeedEvent>), Error> {
         let (sender, feed_events) = mpsc::channel(FEED_CHANNEL_CAPACITY);
         for (job, source) in std::mem::take(&mut self.value_sources) {
             if matches!(source, ValueFeedSource::FromStart(_)) {
@@ -61,7 +73,7 @@ impl PreparedBatch<'_> {
                 feed::spawn(job, Arc::clone(tasks), source, fingerprints, self.directory, sender.clone())?;
             }
         }
-        Ok(self.options.part_receiver.take().map_or(feed_events, |receiver| receiver.events))
+        Ok((sender, self.options.part_receiver.take().map_or(feed_events, |receiver| receiver.events)))
     }
 
     /// Reports how many tasks a job will have, because its feed reads only a limited number of values ahead. The count

@@ -10,8 +10,8 @@ use titan_config::Error;
 use titan_config::text::{format_path_list, pluralize, printable};
 use titan_config::units::human_size;
 use titan_project::files::{OutputConflict, OutputReport, SharedVersionIndex};
-use titan_spec::batch::job::task_order;
 use titan_spec::batch::{Batch, BatchKind};
+use titan_spec::order::TaskOrder;
 use titan_spec::paths::path_from_bytes;
 use titan_store::dir::{BatchDir, REPLACED_DIR, UNDELIVERED_DIR};
 use titan_store::history::BatchHistory;
@@ -19,6 +19,7 @@ use titan_store::naming::TaskNaming;
 use titan_store::retained_files::{RetainedFileIndex, RetainedFileTotals};
 use titan_store::{hints, known_hosts, view};
 
+use super::old_files;
 use super::outdated::outdated_jobs;
 
 /// Maximum number of files in the list of conflicts, and in the list of outputs that could not be written.
@@ -46,6 +47,8 @@ pub struct FileSummary {
     database_journals: Vec<Vec<u8>>,
     /// The warning about jobs that ran before a dependency was retried.
     outdated_warning: Option<String>,
+    /// The warnings about files from earlier runs.
+    old_file_warnings: Vec<String>,
 }
 
 /// Maximum number of tasks that a warning names.
@@ -82,9 +85,16 @@ impl FileSummary {
     /// `has_batch_stopped` is false if the batch is still running, and may therefore still replace older files.
     pub fn read(directory: &Path, batch: &Batch, has_batch_stopped: bool) -> Result<Self, Error> {
         let recovered = view::recover_state(directory)?;
-        let order = task_order(batch.jobs.iter().zip(recovered.job_display_info.iter().map(|job| job.group_size)));
-        let report =
-            OutputReport::new(&SharedVersionIndex::restore(order, &recovered).lock(), &batch.root, has_batch_stopped);
+        let order = TaskOrder::new(
+            batch.jobs.iter().zip(recovered.job_display_info.iter().map(|job| job.group_size)),
+            &recovered.rows,
+        );
+        let report = OutputReport::new(
+            &SharedVersionIndex::restore(order, &recovered).lock(),
+            &batch.jobs,
+            &batch.root,
+            has_batch_stopped,
+        );
         Ok(Self::new(directory, batch, &BatchHistory::read(directory)?, report))
     }
 
@@ -112,6 +122,7 @@ impl FileSummary {
             checkpoint_resumed_task_count: retained_index
                 .checkpoint_resumed_task_count(|host| !pod_hosts.contains(host)),
             resumed_after_pod_task_count: retained_index.checkpoint_resumed_task_count(|host| pod_hosts.contains(host)),
+            old_file_warnings: old_files::warnings(&report.old_files, batch),
             report,
             replaced_files: (backup_dir, replaced_paths),
             database_journals,
@@ -130,6 +141,7 @@ impl FileSummary {
         self.outdated_warning
             .iter()
             .chain(&self.repetition_warning)
+            .chain(&self.old_file_warnings)
             .cloned()
             .chain(self.local_warnings())
             .chain(pod_warning)

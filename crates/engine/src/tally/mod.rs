@@ -10,6 +10,7 @@
 pub mod files;
 mod host;
 pub mod names;
+mod old_files;
 mod outdated;
 pub mod progress;
 mod transfers;

@@ -8,12 +8,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use titan_manager::TaskLifecycle;
 use titan_proto::id::{JobId, TaskId};
 use titan_spec::batch::Batch;
-use titan_spec::batch::job::task_order;
+use titan_spec::order::TaskOrder;
 use titan_store::history::{AttemptIndex, BatchHistory};
 
 /// Returns the outdated jobs of a batch. A job that has run and depends on an outdated job is outdated too.
 pub(super) fn outdated_jobs(history: &BatchHistory, batch: &Batch) -> BTreeSet<JobId> {
-    let dependency_order = task_order(batch.jobs.iter().zip(history.jobs.iter().map(|job| job.group_size)));
+    let dependency_order =
+        TaskOrder::new(batch.jobs.iter().zip(history.jobs.iter().map(|job| job.group_size)), &history.rows);
     // When each completed task last started.
     let mut starts: BTreeMap<TaskId, AttemptIndex> = BTreeMap::new();
     let mut first_start_by_job: BTreeMap<JobId, AttemptIndex> = BTreeMap::new();
@@ -34,7 +35,8 @@ pub(super) fn outdated_jobs(history: &BatchHistory, batch: &Batch) -> BTreeSet<J
             let successors = (task.job < job && first_start < retry_start)
                 .then(|| dependency_order.related_tasks(task, job))
                 .flatten();
-            successors.is_some_and(|tasks| starts.range(tasks).any(|(_, start)| *start < retry_start))
+            let next_started = |task| starts.range(task..).next().map(|(task, _)| *task);
+            successors.is_some_and(|tasks| tasks.intersect(next_started).any(|task| starts[&task] < retry_start))
         };
         let dependencies = &batch.jobs[job.0 as usize].dependencies;
         let depends_on_outdated = dependencies.iter().any(|dependency| outdated_job_ids.contains(&dependency.job));

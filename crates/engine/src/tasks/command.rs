@@ -3,22 +3,25 @@
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::PathBuf;
+use std::sync::{Arc, OnceLock};
 
 use titan_config::values::split::InputChunk;
 use titan_project::files::TaskFiles;
 use titan_project::files::chunk::{ChunkPosition, TaskChunk};
+use titan_project::files::provenance::NamedPaths;
+use titan_project::reuse::TaskSignature;
 use titan_proto::command::{CheckpointConfig, CommandArg, CommandTask, Secret};
-use titan_proto::files::BlobId;
-use titan_proto::id::JobId;
 use titan_proto::message::TaskPayload;
 use titan_spec::batch::command_line::command_line;
+use titan_spec::batch::deferred::DeferredArray;
 use titan_spec::batch::job::expand_command;
-use titan_spec::batch::{InputSpec, Job, StdinSpec, TaskArray, Workdir};
+use titan_spec::batch::{InputSpec, Job, JobValues, StdinSpec, TaskArray, Workdir};
 use titan_spec::paths::{DeclaredInput, DeclaredOutput};
 use titan_store::saved_pipe;
 
+use super::signature::Signer;
 use super::table::ValueTable;
-use super::{JobTasks, TaskError, TaskInvocation, hash_identity};
+use super::{JobTasks, TaskError, TaskInvocation};
 
 /// The default stdin of a task. It exists on every host, so it is never uploaded.
 const DEV_NULL: &[u8] = b"/dev/null";
@@ -29,12 +32,8 @@ pub struct CommandTasks {
     pub(crate) values: TaskValues,
     /// True if each task runs in its own scratch directory.
     pub(crate) runs_in_scratch: bool,
-    /// True if a task's only effect is its output files, so that it need not run again as long as they exist.
-    pub(crate) is_reusable: bool,
-    /// Hash of the services that the tasks use, if there are any.
-    pub(crate) services_hash: Option<BlobId>,
-    /// Jobs that the tasks wait for without receiving their output files.
-    pub(crate) order_only_dependencies: Vec<JobId>,
+    /// Only the tasks of an array have signatures, because a later batch cannot recognize those of other jobs.
+    pub(super) signer: Option<Signer>,
     /// The directory that a relative workdir is resolved against. `None` if the host resolves it.
     pub(crate) root: Option<PathBuf>,
     /// The file in which titan's stdin is saved for the tasks.
@@ -46,6 +45,8 @@ pub struct CommandTasks {
 pub enum TaskValues {
     /// The values are computed from the task's index in a fixed array.
     Array(TaskArray),
+    /// Like `Array`, once the job's rows have been read.
+    Deferred(OnceLock<Arc<TaskArray>>),
     /// The values are read while the batch runs, and stored until the task is reported.
     Table(ValueTable),
     /// The job has a single task without values, which is identified by the name of its host.
@@ -54,7 +55,7 @@ pub enum TaskValues {
 
 impl CommandTasks {
     /// Returns the task's 1-based number, as seen by the task itself and by the user.
-    fn number(&self, index: u32) -> u64 {
+    pub(super) fn number(&self, index: u32) -> u64 {
         let position = if let TaskValues::Array(array) = &self.values { array.position(index) } else { index };
         u64::from(position) + 1
     }
@@ -68,6 +69,9 @@ impl CommandTasks {
     fn substitution_values(&self, index: u32) -> Option<Vec<Vec<u8>>> {
         match &self.values {
             TaskValues::Array(array) => Some(array.values(index)),
+            TaskValues::Deferred(rows) => {
+                rows.get().filter(|rows| u64::from(index) < rows.count()).map(|rows| rows.values(index))
+            }
             TaskValues::Table(table) => table.get(index),
             TaskValues::OnHost(_) => Some(Vec::new()),
         }
@@ -79,7 +83,7 @@ impl CommandTasks {
     }
 
     /// Returns the task's working directory on the host, if the job specifies one.
-    fn workdir(&self, values: &[Vec<u8>], number: u64) -> Option<Vec<u8>> {
+    pub(super) fn workdir(&self, values: &[Vec<u8>], number: u64) -> Option<Vec<u8>> {
         let Workdir::Path(dir) = &self.job.workdir else { return None };
         let dir = dir.expand_text(values, number);
         // `~/` refers to the home directory on the host that runs the task.
@@ -89,7 +93,7 @@ impl CommandTasks {
 
     /// Returns the path of a task's stdin, as seen from its working directory. Returns `None` if stdin is empty, or is
     /// a chunk (a byte range) of a split input.
-    fn stdin(&self, values: &[Vec<u8>], number: u64) -> Option<Vec<u8>> {
+    pub(super) fn stdin(&self, values: &[Vec<u8>], number: u64) -> Option<Vec<u8>> {
         let file = match &self.job.stdin {
             StdinSpec::Null | StdinSpec::PipeChunk | StdinSpec::FileChunk { .. } | StdinSpec::FilePart { .. } => {
                 return None;
@@ -116,7 +120,12 @@ impl CommandTasks {
 
     /// Returns the environment variables that contain placeholders. If `includes_static` is true, also returns those
     /// that contain none.
-    fn env(&self, values: &[Vec<u8>], number: u64, includes_static: bool) -> Vec<(Vec<u8>, Secret<CommandArg>)> {
+    pub(super) fn env(
+        &self,
+        values: &[Vec<u8>],
+        number: u64,
+        includes_static: bool,
+    ) -> Vec<(Vec<u8>, Secret<CommandArg>)> {
         let variables = self.job.env.iter().filter(|variable| includes_static || variable.value.has_placeholders());
         variables.map(|variable| (variable.name.clone(), Secret(variable.value.expand(values, number)))).collect()
     }
@@ -172,31 +181,22 @@ impl JobTasks for CommandTasks {
             .map_or(Ok(TaskFiles::default()), |values| self.files_for_values(&values, self.number(index)))
     }
 
-    /// Only the tasks of an array have an identity, because a later batch cannot recognize the tasks of other jobs.
-    fn identity(&self, index: u32) -> Option<BlobId> {
-        let TaskValues::Array(array) = &self.values else { return None };
-        if !self.is_reusable {
-            return None;
-        }
-        let values = array.values(index);
-        let number = self.number(index);
-        let outputs = self.files(index).map(|files| files.outputs).unwrap_or_default();
-        let outputs: Vec<_> =
-            outputs.iter().map(|output| (&output.pattern, output.local_dir.as_os_str().as_bytes())).collect();
-        let args = expand_command(&self.job.run, self.job.interpreter.as_ref(), &values, number);
-        let env = self.env(&values, number, true);
-        let workdir = self.workdir(&values, number);
-        let stdin = self.stdin(&values, number);
-        let mut identity = hash_identity(&("command", args, env, workdir, stdin, &self.job.setup, outputs));
-        // The interpreter also runs the setup script. Without one, a task has the identity that earlier releases gave it.
-        if let Some(interpreter) = &self.job.interpreter {
-            identity = hash_identity(&(identity, interpreter));
-        }
-        Some(self.services_hash.map_or(identity, |services_hash| hash_identity(&(identity, services_hash))))
+    fn signature(&self, index: u32) -> Option<TaskSignature> {
+        self.signer.as_ref()?.sign(self, index)
     }
 
-    fn order_only_dependencies(&self) -> &[JobId] {
-        &self.order_only_dependencies
+    fn named_paths(&self, index: u32) -> NamedPaths {
+        self.signer.as_ref().map(|signer| signer.named_paths(self, index)).unwrap_or_default()
+    }
+
+    fn deferred_array(&self) -> Option<&DeferredArray> {
+        if let JobValues::Deferred(deferred) = &self.job.values { Some(deferred) } else { None }
+    }
+
+    fn set_rows(&self, rows: Arc<TaskArray>) {
+        if let TaskValues::Deferred(cell) = &self.values {
+            cell.get_or_init(|| rows);
+        }
     }
 
     fn has_shared_inputs(&self) -> bool {
@@ -240,6 +240,12 @@ pub fn task_files(job: &Job, values: &[Vec<u8>], number: u64, runs_in_scratch: b
     for input in &job.inputs {
         match input {
             InputSpec::JobOutputs(other_job) => files.input_jobs.push(*other_job),
+            InputSpec::PartnerOutputs { dependency_index } => files.input_joins.push(*dependency_index),
+            InputSpec::PathsByKey { keys, paths } => {
+                for path in &paths[keys[number as usize - 1] as usize] {
+                    files.inputs.push(DeclaredInput::new(&path.expand_path(&[], 1), path.has_glob())?);
+                }
+            }
             InputSpec::Path(pattern) => {
                 for path in pattern.expand_paths(values, number) {
                     files.inputs.push(DeclaredInput::new(&path, pattern.has_glob())?);
@@ -286,9 +292,9 @@ fn stdin_chunk(stdin: &StdinSpec, values: &[Vec<u8>], number: u64) -> Option<Tas
         StdinSpec::FileChunk { path, version } => {
             (path.clone(), ChunkPosition::RangeInFile(InputChunk::from_values(values)?, *version))
         }
-        StdinSpec::FilePart { file, count, rules } => {
-            // The task's last value is the 1-based number of its part.
-            let index = std::str::from_utf8(values.last()?).ok()?.parse::<usize>().ok()?.checked_sub(1)?;
+        StdinSpec::FilePart { file, count, rules, position } => {
+            let part_number = position.map_or(values.last(), |position| values.get(position))?;
+            let index = std::str::from_utf8(part_number).ok()?.parse::<usize>().ok()?.checked_sub(1)?;
             let path = OsString::from_vec(file.expand_text(values, number)).into();
             (path, ChunkPosition::IndexInFile { index, chunk_count: *count, rules: rules.clone() })
         }

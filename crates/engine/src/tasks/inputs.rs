@@ -1,5 +1,6 @@
 //! Lists the input files that hosts need to run a detached batch.
 
+use std::borrow::Cow;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
@@ -7,7 +8,7 @@ use titan_manager::journal::{CommittedContent, RecoveredState};
 use titan_project::files::implied_dirs::ImpliedDirectories;
 use titan_project::files::{SharedVersionIndex, VersionLocation, listing};
 use titan_proto::id::{JobId, TaskId};
-use titan_spec::batch::{Batch, InputSpec, Job, JobValues, StdinSpec};
+use titan_spec::batch::{Batch, InputSpec, Job, StdinSpec};
 use titan_spec::order::TaskOrder;
 use titan_spec::paths::path_from_bytes;
 
@@ -41,6 +42,9 @@ pub fn for_unfinished_tasks(batch: &Batch, recovered: &mut RecoveredState) -> Re
             .pending_values()
             .zip(recovered.count_tasks_with_values(id)..)
             .for_each(|(values, index)| collector.add_task(job, values, index));
+        for (index, values) in (0..).zip(recovered.rows.get(id).unwrap_or_default()) {
+            collector.add_task(job, values, index);
+        }
         collector.add_array(job);
     }
     collector.inputs
@@ -85,9 +89,12 @@ impl<'a> InputCollector<'a> {
     /// Adds the output files that finished tasks have already written, and that later tasks may receive without
     /// declaring their paths.
     fn add_upstream_outputs(&mut self, batch: &Batch, recovered: &RecoveredState) {
-        let referenced_job = |input: &InputSpec| if let InputSpec::JobOutputs(job) = input { Some(*job) } else { None };
-        let referenced_jobs: BTreeSet<JobId> =
-            batch.jobs.iter().flat_map(|job| &job.inputs).filter_map(referenced_job).collect();
+        let mut referenced_jobs: BTreeSet<JobId> = batch.jobs.iter().flat_map(Job::input_jobs).collect();
+        for job in batch.jobs.iter().filter(|job| job.values.is_deferred()) {
+            // Rows that are not known yet can name the outputs of any predecessor.
+            let last_upstream = job.dependencies.iter().map(|dependency| dependency.job.0).max();
+            referenced_jobs.extend(last_upstream.into_iter().flat_map(|last| 0..=last).map(JobId));
+        }
         let outputs_become_shared_inputs = batch.has_downstream_shared_inputs();
         let committed_versions = SharedVersionIndex::restore(TaskOrder::default(), recovered);
         for job in batch.jobs_with_consumed_outputs() {
@@ -114,10 +121,20 @@ impl<'a> InputCollector<'a> {
         }
     }
 
-    /// Adds the input files of all tasks of a job, if the job is an array.
+    /// Adds the input files of all tasks of a job, if the job is an array, as far as they are known at the start.
     fn add_array(&mut self, job: &Job) {
-        if let JobValues::Array(array) = &job.values {
-            (0..array.count() as u32).for_each(|index| self.add_task(job, &array.values(index), array.position(index)));
+        let Some(array) = job.values.preview() else { return };
+        let mut known_part = Cow::Borrowed(job);
+        if job.values.is_deferred() {
+            let Job { inputs, outputs, stdin, .. } = known_part.to_mut();
+            inputs.retain(|input| !matches!(input, InputSpec::Path(path) | InputSpec::Mapped { from: path, .. } if !job.values.can_expand(path)));
+            outputs.retain(|output| job.values.can_expand(output));
+            if stdin.file().is_some_and(|file| !job.values.can_expand(file)) {
+                *stdin = StdinSpec::Null;
+            }
+        }
+        for index in 0..array.count() as u32 {
+            self.add_task(&known_part, &array.values(index), array.position(index));
         }
     }
 

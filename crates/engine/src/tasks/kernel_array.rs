@@ -10,8 +10,10 @@ use kernels::{Kernel, KernelPlan, OutputKind, OutputSpec, PlanRequest};
 use titan_config::Error;
 use titan_config::templates::Template;
 use titan_config::toml_file::normalize_integer;
+use titan_manager::journal::TaskFingerprint;
 use titan_project::files::TaskFiles;
-use titan_proto::files::BlobId;
+use titan_project::reuse::{TaskSignature, short_hash};
+use titan_proto::id::JobId;
 use titan_proto::message::{JobPayload, TaskPayload};
 use titan_spec::batch::job::OutputTarget;
 use titan_spec::batch::{Job, JobValues, RunSpec, TaskArray};
@@ -50,6 +52,7 @@ impl From<KernelJobError> for Error {
 
 pub struct KernelArray {
     job_name: String,
+    upstream_jobs: BTreeSet<JobId>,
     array: TaskArray,
     kernel: &'static dyn Kernel,
     options: Vec<(String, Template)>,
@@ -70,6 +73,7 @@ impl KernelArray {
         };
         let mut kernel_array = Self {
             job_name: job.name.clone(),
+            upstream_jobs: job.dependencies.iter().map(|dependency| dependency.job).collect(),
             array: array.clone(),
             kernel: find_kernel(kernel).map_err(KernelJobError::at("kernel"))?,
             options: options.clone(),
@@ -233,12 +237,20 @@ impl JobTasks for KernelArray {
         TaskPayload::KernelWithParams { params, index: index % self.tasks_per_run }
     }
 
-    fn identity(&self, index: u32) -> Option<BlobId> {
+    fn signature(&self, index: u32) -> Option<TaskSignature> {
         let plan = self.plan(index / self.tasks_per_run).ok()?;
         let output_path = self.output_path(index / self.tasks_per_run);
         let output_path = output_path.as_os_str().as_bytes();
         let kernel = ("kernel", self.kernel.name(), kernels::VERSION);
-        Some(hash_identity(&(kernel, plan.params(), self.tasks_per_run, index % self.tasks_per_run, output_path)))
+        let part = (index % self.tasks_per_run, output_path);
+        let identity = hash_identity(&(kernel, plan.params(), self.tasks_per_run, part));
+        let fingerprint = TaskFingerprint {
+            key: short_hash(hash_identity(&part)),
+            command: short_hash(identity) as u32,
+            ..TaskFingerprint::default()
+        };
+        // A kernel reads nothing, so no dependency affects its result.
+        Some(TaskSignature::new(identity, fingerprint, self.upstream_jobs.clone()))
     }
 
     fn files(&self, index: u32) -> Result<TaskFiles, TaskError> {

@@ -8,7 +8,9 @@
 //! - [`parts`]: kernel tasks that a program submits one at a time.
 //! - [`spec`]: builds the specification of a job for the manager and the agents.
 //! - [`rerun`]: decides whether the attempts of a task may overlap.
+//! - [`signature`]: what `--reuse` recognizes the task of a command by.
 //! - [`inputs`]: lists the input files to upload when a batch is detached.
+//! - [`rows`]: reads the rows of a job that fans out over other jobs' outputs.
 //! - [`feed`]: reads values as more tasks are needed.
 //! - `table`: stores the values of unreported tasks.
 
@@ -20,6 +22,8 @@ pub mod inputs;
 pub mod kernel_array;
 pub mod parts;
 mod rerun;
+pub(crate) mod rows;
+mod signature;
 pub mod spec;
 pub(crate) mod table;
 
@@ -29,11 +33,14 @@ use std::sync::Arc;
 use serde::Serialize;
 use titan_config::values::split::InputChunk;
 use titan_config::{Diagnostic, Error};
+use titan_project::files::provenance::NamedPaths;
 use titan_project::files::{InputError, TaskFiles};
+use titan_project::reuse::TaskSignature;
 use titan_proto::codec;
 use titan_proto::files::BlobId;
-use titan_proto::id::JobId;
 use titan_proto::message::TaskPayload;
+use titan_spec::batch::TaskArray;
+use titan_spec::batch::deferred::DeferredArray;
 use titan_spec::batch::job::CheckpointError;
 use titan_spec::paths::PathError;
 use tokio::sync::oneshot::error::RecvError;
@@ -76,16 +83,24 @@ pub trait JobTasks: Send + Sync {
         Ok(TaskFiles::default())
     }
 
-    /// Returns a hash that identifies the task, excluding the contents of its inputs. Returns `None` if the task's
-    /// result cannot be reused.
-    fn identity(&self, _index: u32) -> Option<BlobId> {
+    /// Returns what identifies the task, excluding the files that it reads. Returns `None` if the task's result cannot
+    /// be reused.
+    fn signature(&self, _index: u32) -> Option<TaskSignature> {
         None
     }
 
-    /// Returns the jobs that the tasks wait for without receiving their output files.
-    fn order_only_dependencies(&self) -> &[JobId] {
-        &[]
+    /// Returns the paths that the task's script names.
+    fn named_paths(&self, _index: u32) -> NamedPaths {
+        NamedPaths::default()
     }
+
+    /// Returns the definition of the job's rows, if they are read while the batch runs.
+    fn deferred_array(&self) -> Option<&DeferredArray> {
+        None
+    }
+
+    /// Sets the rows of a job that has a [`JobTasks::deferred_array`].
+    fn set_rows(&self, _rows: Arc<TaskArray>) {}
 
     /// Returns true if the tasks get files from the batch's snapshot of shared inputs.
     fn has_shared_inputs(&self) -> bool {
@@ -141,7 +156,7 @@ pub struct IndexOnlyTasks;
 
 impl JobTasks for IndexOnlyTasks {}
 
-/// Hashes the components that identify a task or another object, as in [`JobTasks::identity`].
+/// Hashes the components that identify a task or another object, as in [`JobTasks::signature`].
 fn hash_identity(components: &impl Serialize) -> BlobId {
     // Encoding fails only if the components are too large to send to an agent, in which case the task never runs.
     BlobId::of(codec::encode_large(components).unwrap_or_default())

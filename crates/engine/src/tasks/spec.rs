@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use kernels::{KernelPlan, PlanRequest};
@@ -17,12 +17,13 @@ use titan_proto::id::JobId;
 use titan_proto::message::JobPayload;
 use titan_spec::batch::job::{KernelRun, OutputTarget};
 use titan_spec::batch::service::fixed_port_resources;
-use titan_spec::batch::{Batch, InputSpec, Job, JobValues, RunSpec, StdinSpec, ValueLists, Workdir};
+use titan_spec::batch::{Batch, Job, JobValues, RunSpec, StdinSpec, ValueLists, Workdir};
 use titan_spec::paths::DeclaredInput;
 
 use super::command::{CommandTasks, TaskValues};
 use super::kernel_array::{KernelArray, find_kernel, invalid_options_error};
 use super::parts::SubmittedParts;
+use super::signature::Signer;
 use super::table::ValueTable;
 use super::{IndexOnlyTasks, JobTasks, hash_identity, rerun};
 
@@ -133,6 +134,7 @@ fn prepare_command_job(batch: &Batch, job: &Job, scheduler: &Scheduler, batch_di
     let runs_in_scratch = workdir == command::TaskWorkdir::Scratch;
     let (values, task_count) = match &job.values {
         JobValues::Array(array) => (TaskValues::Array(array.clone()), Some(array.count() as u32)),
+        JobValues::Deferred(_) => (TaskValues::Deferred(OnceLock::new()), Some(1)),
         JobValues::OnHost(host) => (TaskValues::OnHost(host.clone()), Some(1)),
         JobValues::Lists(_) | JobValues::Dynamic => {
             let max_open = if batch.output.mode.keeps_order() { MAX_OPEN_TASKS_IN_ORDER } else { MAX_OPEN_TASKS };
@@ -177,6 +179,7 @@ fn prepare_command_job(batch: &Batch, job: &Job, scheduler: &Scheduler, batch_di
     let default_retries = 0;
     let mut spec = JobSpec {
         is_closed: task_count.is_some(),
+        awaits_rows: job.values.is_deferred(),
         ..common_job_spec(job, scheduler, JobPayload::Command(command_job), task_count.unwrap_or(0), default_retries)
     };
     if let Some(service) = &job.service {
@@ -200,11 +203,7 @@ fn prepare_command_job(batch: &Batch, job: &Job, scheduler: &Scheduler, batch_di
         job: job.clone(),
         values,
         runs_in_scratch,
-        is_reusable: job.service.is_none() && required_services(batch, job).all(is_determined_by_definition),
-        services_hash: required_services(batch, job)
-            .next()
-            .map(|_| hash_identity(&required_services(batch, job).collect::<Vec<_>>())),
-        order_only_dependencies: order_only_dependencies(batch, job),
+        signer: matches!(job.values, JobValues::Array(_) | JobValues::Deferred(_)).then(|| Signer::new(batch, job)),
         root: batch.cluster.is_local().then(|| batch.root.clone()),
         saved_stdin_path: batch_dir.join(titan_store::saved_pipe::STDIN_FILE),
     };
@@ -274,29 +273,9 @@ fn referenced_services(batch: &Batch, job: &Job) -> Vec<JobId> {
     services.map(|(_, job_index)| JobId(job_index)).collect()
 }
 
-fn required_services<'b>(batch: &'b Batch, job: &'b Job) -> impl Iterator<Item = &'b Job> {
+pub(super) fn required_services<'b>(batch: &'b Batch, job: &'b Job) -> impl Iterator<Item = &'b Job> {
     let jobs = job.dependencies.iter().filter_map(|dependency| batch.jobs.get(dependency.job.0 as usize));
     jobs.filter(|job| job.service.is_some())
-}
-
-/// Returns true if a service's behavior depends only on its entry in the batch file, not on state or input files.
-fn is_determined_by_definition(job: &Job) -> bool {
-    let is_stateful = job.service.as_ref().is_some_and(|service| service.is_stateful);
-    !is_stateful && job.inputs.is_empty() && job.shared_inputs.is_empty() && job.stdin == StdinSpec::Null
-}
-
-/// Returns the jobs that a job waits for without receiving their output files.
-fn order_only_dependencies(batch: &Batch, job: &Job) -> Vec<JobId> {
-    let has_output_files = |other: JobId| batch.jobs.get(other.0 as usize).is_some_and(Job::has_output_files);
-    let provides_inputs = |other: JobId| {
-        job.inputs.contains(&InputSpec::JobOutputs(other)) || (job.sync.is_some() && has_output_files(other))
-    };
-    let is_service = |other: JobId| batch.jobs.get(other.0 as usize).is_some_and(|job| job.service.is_some());
-    job.dependencies
-        .iter()
-        .map(|dependency| dependency.job)
-        .filter(|job| !provides_inputs(*job) && !is_service(*job))
-        .collect()
 }
 
 /// Returns the working directory of a job's tasks. A task that declares files gets its own scratch directory.

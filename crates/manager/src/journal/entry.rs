@@ -7,6 +7,7 @@ use titan_proto::files::BlobId;
 use titan_proto::id::{AttemptId, Epoch, JobId, TaskId};
 use titan_proto::message::RetainedFiles;
 
+use super::rows::RowChunk;
 use crate::control::RequestId;
 use crate::effect::{BatchCompletion, FinishReason, ManagerRecord};
 use crate::event::HostId;
@@ -74,6 +75,10 @@ pub enum JournalEntry {
     Output(OutputNote),
     /// Committed entries are missing before this one, and the user has chosen to continue without them.
     EntriesLost,
+    /// Rows of a job that fans out at run time.
+    RowsRead(RowChunk),
+    /// Accompanies [`JournalEntry::TaskIdentified`]. If the task is reused, `ran_at_ms` is when its result was made.
+    TaskFingerprinted { task: TaskId, fingerprint: TaskFingerprint, ran_at_ms: Option<u64> },
 }
 
 /// An annotation on one of a task's output paths.
@@ -148,6 +153,18 @@ pub enum OutputCaveat {
     NotExecutable,
     /// The task set the file's mode, and a local run might have produced a different mode.
     UncertainMode,
+    /// The task got this file, which matches a declared output of the batch, but no predecessor had produced it.
+    OldInput,
+    /// Like [`Self::OldInput`], for a file that only a job without declared outputs could produce.
+    PossiblyOldInput,
+}
+
+impl OutputNoteKind {
+    /// Returns true if the note is about a file that the task received. Only the manager that started it knows those.
+    pub fn is_about_input(&self) -> bool {
+        use OutputCaveat::{ContestedCache, Edited, OldInput, PossiblyOldInput};
+        matches!(self, Self::Caveat(Edited | ContestedCache | OldInput | PossiblyOldInput))
+    }
 }
 
 /// A host that was added while the batch ran.
@@ -317,6 +334,12 @@ impl JournalEntry {
         let requires_format_5 = matches!(
             self,
             Self::EntriesLost
+                | Self::RowsRead(_)
+                | Self::TaskFingerprinted { .. }
+                | Self::Output(OutputNote {
+                    kind: OutputNoteKind::Caveat(OutputCaveat::OldInput | OutputCaveat::PossiblyOldInput),
+                    ..
+                })
                 | Self::ManagerExited {
                     completion: BatchCompletion { reason: FinishReason::DoneWithInheritedFailures, .. },
                     ..
@@ -371,6 +394,19 @@ impl TaskIdentity {
     pub fn from_sha256(sha256: BlobId) -> Self {
         Self(*sha256.0.first_chunk().expect("a SHA-256 has 32 bytes"))
     }
+}
+
+/// Short hashes of the parts of a [`TaskIdentity`]. They only explain why a task is not reused.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TaskFingerprint {
+    /// Recognizes the task after a change: its declared outputs, or else its values.
+    pub key: u64,
+    /// The command, its interpreter and its setup script.
+    pub command: u32,
+    /// The environment variables and services.
+    pub environment: u32,
+    /// The task's own inputs, and the files that its script names.
+    pub files: u32,
 }
 
 /// The information needed to show a job's tasks by name.

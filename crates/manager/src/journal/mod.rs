@@ -7,11 +7,13 @@
 //! - this file: writing and reading a journal.
 //! - [`entry`]: the entry types.
 //! - [`recovered`]: the state of a batch, rebuilt from its entries.
+//! - [`rows`]: the rows of jobs that fan out at run time.
 //! - [`durability_gate`]: delays the manager's effects until the preceding entries are durable.
 
 pub mod durability_gate;
 pub mod entry;
 pub mod recovered;
+pub mod rows;
 
 use std::io;
 use std::sync::Arc;
@@ -22,9 +24,10 @@ use titan_wal::{WalFormat, WalFrame, WalWriter};
 pub use durability_gate::DurabilityGate;
 pub use entry::{
     AddedHost, BootId, CommittedContent, CommittedFile, FileAttributes, HostTraffic, JobDisplayInfo, JournalEntry,
-    OutputCaveat, OutputNote, OutputNoteKind, TaskIdentity, TimelineEvent, WasteReason,
+    OutputCaveat, OutputNote, OutputNoteKind, TaskFingerprint, TaskIdentity, TimelineEvent, WasteReason,
 };
 pub use recovered::RecoveredState;
+pub use rows::{JournaledRows, RowChunk};
 pub use titan_wal::WalStorage;
 
 const FORMAT: WalFormat = WalFormat { magic: *b"TITANJNL", version: 2, max_payload_bytes: codec::MAX_MESSAGE_BYTES };

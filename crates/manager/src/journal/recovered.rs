@@ -7,6 +7,7 @@
 mod fingerprint;
 mod queries;
 pub(crate) mod schedule;
+mod task;
 mod values;
 mod warnings;
 
@@ -20,13 +21,15 @@ use titan_proto::time::Timestamp;
 use super::entry::{
     AddedHost, BootId, CommittedFile, JobDisplayInfo, JournalEntry, OutputNote, TimelineEvent, WasteReason,
 };
+use super::rows::JournaledRows;
 use crate::control::{ControlCommand, ControlState, ParameterValues};
-use crate::effect::{AcceptedResult, BatchCompletion, FinishReason, ManagerRecord, TaskOutcome};
+use crate::effect::{BatchCompletion, FinishReason, ManagerRecord, TaskOutcome};
 use crate::event::HostId;
 use crate::saved_state::SavedState;
 use crate::status::TaskLifecycle;
 pub use fingerprint::ValuesFingerprint;
 use schedule::RecoveredSchedule;
+pub(crate) use task::{RecoveredOutcome, RecoveredTask, RecoveredTaskState};
 use values::JobInputs;
 pub use warnings::RecordedWarnings;
 
@@ -87,6 +90,8 @@ pub struct RecoveredState {
     pub output_notes: BTreeMap<TaskId, Vec<OutputNote>>,
     /// Files that tasks had committed before they were reopened or committed again.
     pub withdrawn_files: Vec<CommittedFile>,
+    /// The rows of the jobs that have fanned out.
+    pub rows: JournaledRows,
     host_counts: BTreeMap<HostId, HostCounts>,
     /// Number of attempts that failed through their task's fault or were lost while running.
     wasted_attempt_count: u64,
@@ -136,43 +141,6 @@ pub struct ManagerExit {
 struct RecoveredJob {
     task_count: u32,
     is_closed: bool,
-}
-
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct RecoveredTask {
-    pub(crate) state: RecoveredTaskState,
-    /// Number of attempts that failed through the task's fault.
-    pub(crate) failures: u32,
-    /// Number of attempts that were started.
-    pub(crate) attempt_count: u32,
-    /// Whether `attempt_count` includes the latest attempt, as it does once that attempt was lost or cancelled.
-    pub(crate) is_latest_attempt_counted: bool,
-    /// Whether the entry that set `state` is known to have been synced, along with all data that it depends on.
-    is_synced: bool,
-}
-
-/// The state of a task, according to the journal.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) enum RecoveredTaskState {
-    #[default]
-    Unfinished,
-    /// An attempt succeeded, but its output files are not committed yet.
-    Committing(Box<AcceptedResult>),
-    /// The task has reached a final state.
-    Finished(Box<RecoveredOutcome>),
-    /// The task is COMPLETED and fully reported, so no details are retained.
-    Reported,
-}
-
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct RecoveredOutcome {
-    pub(crate) outcome: TaskOutcome,
-    /// The length and checksum of the result, if the task is COMPLETED.
-    pub(crate) summary: Option<ResultSummary>,
-    /// Whether the outcome has been fully reported. It is retained afterward for summaries.
-    pub(crate) is_reported: bool,
-    /// The result that was accepted before the task finished, if any.
-    accepted_result: Option<AcceptedResult>,
 }
 
 /// A result that must be present in the spool.
@@ -269,7 +237,18 @@ impl RecoveredState {
             JournalEntry::Timeline { event: TimelineEvent::RunsAgain { .. }, .. } => self.has_repeated_tasks = true,
             JournalEntry::Timeline { event, .. } => drop(self.warnings.insert(&event)),
             JournalEntry::Output(note) => self.output_notes.entry(note.task).or_default().push(note),
-            JournalEntry::TaskIdentified { .. } | JournalEntry::MoreJobs(_) => {}
+            JournalEntry::RowsRead(chunk) => {
+                let job = chunk.job;
+                if let Some(rows) = self.rows.add(chunk) {
+                    self.jobs.insert(job, RecoveredJob { task_count: rows.len() as u32, is_closed: true });
+                    if rows.is_empty() {
+                        self.tasks.remove(&TaskId { job, index: 0 });
+                    }
+                }
+            }
+            JournalEntry::TaskIdentified { .. }
+            | JournalEntry::TaskFingerprinted { .. }
+            | JournalEntry::MoreJobs(_) => {}
             JournalEntry::Reopened { task } => self.reopen(task),
             JournalEntry::FilesCommitted { task, files } => self.committed_files.entry(task).or_default().extend(files),
             JournalEntry::TaskReported { task } => {
@@ -309,6 +288,7 @@ impl RecoveredState {
             self.wasted_attempt_count -= u64::from(has_outcome && self.lost_attempts.remove(&attempt));
         }
         match record {
+            ManagerRecord::JobGrown { job, .. } if self.rows.get(job).is_some() => {}
             ManagerRecord::JobGrown { job, task_count } => {
                 self.job_mut(job).task_count = self.job_mut(job).task_count.max(task_count);
             }
@@ -422,10 +402,10 @@ impl RecoveredState {
         self.schedule.reopen_services();
     }
 
-    /// Moves a task's committed files to `withdrawn_files`, and drops its output notes.
+    /// Moves a task's committed files to `withdrawn_files`, and drops the notes about them.
     fn withdraw_files(&mut self, task: TaskId) {
         self.withdrawn_files.extend(self.committed_files.remove(&task).unwrap_or_default());
-        self.output_notes.remove(&task);
+        self.output_notes.entry(task).and_modify(|notes| notes.retain(|note| note.kind.is_about_input()));
     }
 
     fn job_mut(&mut self, job: JobId) -> &mut RecoveredJob {
@@ -434,66 +414,6 @@ impl RecoveredState {
 
     fn task_mut(&mut self, task: TaskId) -> &mut RecoveredTask {
         self.tasks.entry(task).or_default()
-    }
-}
-
-impl RecoveredOutcome {
-    /// Creates an unreported outcome.
-    pub(crate) fn new(outcome: TaskOutcome, summary: Option<ResultSummary>) -> Self {
-        Self { outcome, summary, is_reported: false, accepted_result: None }
-    }
-}
-
-impl RecoveredTask {
-    pub(crate) fn new(state: RecoveredTaskState, attempt_count: u32) -> Self {
-        Self { state, attempt_count, is_synced: true, ..Self::default() }
-    }
-
-    /// Applies a journaled count. It rises when an attempt is lost or cancelled, and falls when that one is adopted.
-    fn set_attempt_count(&mut self, attempt_count: u32) {
-        if attempt_count != self.attempt_count {
-            self.is_latest_attempt_counted = attempt_count > self.attempt_count;
-        }
-        self.attempt_count = attempt_count;
-    }
-
-    /// Reopens the task if it is CANCELLED, or if it is FAILED and `should_retry_failed` is set. Returns true if it
-    /// must run again, and false if it is unchanged or only needs its commit repeated.
-    fn reopen_for_resume(&mut self, should_retry_failed: bool) -> bool {
-        let accepted_result = match &self.state {
-            RecoveredTaskState::Finished(finished) if finished.outcome.state == TaskLifecycle::Cancelled => {
-                finished.accepted_result
-            }
-            RecoveredTaskState::Finished(finished)
-                if finished.outcome.state == TaskLifecycle::Failed && should_retry_failed =>
-            {
-                finished.accepted_result
-            }
-            _ => return false,
-        };
-        if should_retry_failed {
-            self.failures = 0;
-        }
-        self.state = accepted_result
-            .map_or(RecoveredTaskState::Unfinished, |result| RecoveredTaskState::Committing(Box::new(result)));
-        accepted_result.is_none()
-    }
-
-    /// Returns the outcome if the task is FAILED, has not been reported, and has no accepted result.
-    fn unreported_failure(&self) -> Option<(TaskId, TaskOutcome)> {
-        let RecoveredTaskState::Finished(finished) = &self.state else { return None };
-        let is_unreported = finished.outcome.state == TaskLifecycle::Failed
-            && !finished.is_reported
-            && finished.accepted_result.is_none();
-        is_unreported.then(|| (finished.outcome.task, finished.outcome.clone()))
-    }
-
-    fn is_reported(&self) -> bool {
-        match &self.state {
-            RecoveredTaskState::Reported => true,
-            RecoveredTaskState::Finished(finished) => finished.is_reported,
-            RecoveredTaskState::Unfinished | RecoveredTaskState::Committing(_) => false,
-        }
     }
 }
 

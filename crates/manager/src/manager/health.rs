@@ -175,7 +175,7 @@ impl Manager {
                 || self.fencing.has_holds()
                 || self.hosts.starting().next().is_some()
                 || !self.retries.delayed().is_empty()
-                || self.jobs.counts().is_growing;
+                || self.jobs.has_open_jobs();
         if may_make_progress {
             return false;
         }

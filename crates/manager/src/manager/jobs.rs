@@ -1,9 +1,10 @@
 //! Submits, grows and closes jobs, and queues or cancels tasks when their dependencies finish.
 //!
 //! A job's *gate* ([`DependencyGate`]) combines its dependencies on entire jobs. A per-task dependency instead makes
-//! each *group* of consecutive tasks wait for the upstream group with the same index.
+//! each *group* of consecutive tasks wait for the upstream groups with the same key.
 
 use std::ops::Range;
+use std::sync::Arc;
 
 use titan_proto::id::{JobId, TaskId};
 
@@ -38,13 +39,17 @@ impl Manager {
     pub(super) fn on_close(&mut self, job: JobId) {
         self.append_pending_values();
         self.jobs.close(job);
-        self.effects.push(ManagerEffect::Record(ManagerRecord::JobClosed { job }));
+        if !self.jobs[job].spec.awaits_rows {
+            self.effects.push(ManagerEffect::Record(ManagerRecord::JobClosed { job }));
+        }
         if self.jobs[job].is_finished() {
             self.services.remove_unfinished_job(job, &self.jobs[job].spec.dependencies);
         }
         let group_count = self.jobs[job].spec.task_count.div_ceil(self.jobs[job].spec.group_size);
         for dependent in self.jobs[job].dependents.clone() {
-            if dependent.is_per_task {
+            if dependent.is_per_task && self.jobs[dependent.job].spec.awaits_rows {
+                self.reevaluate_group(dependent.job, 0);
+            } else if dependent.is_per_task {
                 // Dependent tasks beyond this job's last group will never get an upstream group.
                 let dependent_job = &self.jobs[dependent.job];
                 let unmatched_indexes = dependent_job.group_range(group_count).start..dependent_job.spec.task_count;
@@ -80,7 +85,9 @@ impl Manager {
         match self.jobs[job].gate {
             DependencyGate::Waiting => {}
             DependencyGate::Open
-                if may_be_finished_or_held || self.jobs[job].per_task_dependencies().next().is_some() =>
+                if may_be_finished_or_held
+                    || self.jobs[job].spec.awaits_rows
+                    || self.jobs[job].per_task_dependencies().next().is_some() =>
             {
                 indexes.for_each(|index| self.reevaluate_task(TaskId { job, index }));
             }
@@ -143,6 +150,7 @@ impl Manager {
         }
         match self.jobs.per_task_status(task) {
             DependencyStatus::Pending => {}
+            DependencyStatus::NeedsRows => self.effects.push(ManagerEffect::ReadRows { job: task.job }),
             DependencyStatus::Unsatisfiable(reason) => self.cancel_task(task, Some(reason)),
             DependencyStatus::Satisfied => {
                 self.enqueue_or_delay(task);
@@ -155,17 +163,29 @@ impl Manager {
     pub(super) fn process_finish_events(&mut self) {
         while let Some(event) = self.jobs.pop_finish_event() {
             let (upstream, finished_group) = match event {
+                FinishEvent::KeyFinishedOrFailed(dependent, key) => {
+                    self.reevaluate_key(dependent, key);
+                    continue;
+                }
                 FinishEvent::JobFinishedOrFailed(job) => (job, None),
                 FinishEvent::TaskFinished(task) => (task.job, Some(task.index / self.jobs[task.job].spec.group_size)),
             };
             for i in 0..self.jobs[upstream].dependents.len() {
                 let dependent = self.jobs[upstream].dependents[i];
                 match finished_group {
+                    _ if self.jobs[dependent.job].joins.contains_key(&dependent.dependency_index) => {}
                     Some(group) if dependent.is_per_task => self.reevaluate_group(dependent.job, group),
                     None if !dependent.is_per_task => self.reevaluate_gate(dependent, upstream),
                     _ => {}
                 }
             }
+        }
+    }
+
+    fn reevaluate_key(&mut self, DependentJob { job, dependency_index, .. }: DependentJob, key: u32) {
+        let groups = Arc::clone(self.jobs[job].joins[&dependency_index].join.downstream.rows(key));
+        for group in groups.iter() {
+            self.reevaluate_group(job, *group);
         }
     }
 

@@ -24,6 +24,7 @@ mod quarantine;
 mod recovery;
 mod reopen;
 mod replacement;
+mod rows;
 mod services;
 mod shutdown;
 mod stragglers;
@@ -139,6 +140,8 @@ impl Manager {
             }
             ManagerEvent::Grow { job, new_task_count } => self.on_grow(job, new_task_count),
             ManagerEvent::Close { job } => self.on_close(job),
+            ManagerEvent::RowsRead { job, task_count, joins } => self.on_rows_read(job, task_count, joins),
+            ManagerEvent::RowsInvalid { job, reason } => self.on_rows_invalid(job, reason),
             ManagerEvent::HostStarting { host } => self.on_host_starting(host),
             ManagerEvent::HostOnDemand { host } => self.hosts.add_on_demand(host),
             ManagerEvent::HostRetired { host } => self.hosts.retire(host),

@@ -64,9 +64,10 @@ impl Manager {
         if gate_cause.is_none() || is_gate_cause_reopened {
             self.jobs.recompute_gate(job, &self.services);
         }
+        let affected_groups = self.jobs.groups_waiting_for(job, reopened_tasks);
         for task in self.jobs.tasks(job) {
-            let is_affected = is_gate_cause_reopened
-                || self.jobs.per_task_upstream(task).any(|upstream| reopened_tasks.contains(&upstream));
+            let is_affected =
+                is_gate_cause_reopened || affected_groups.contains(&(task.index / self.jobs[job].spec.group_size));
             match self.jobs.state(task) {
                 TaskState::Cancelled if is_affected && !self.controls.cancelled_tasks.contains(&task) => {
                     self.save_state(SavedState::DependentReopened { task });

@@ -4,12 +4,12 @@
 //! which `--reuse` compares to recognize a task that an earlier batch has run. A *local agent* runs on this machine, so
 //! it reads files in place and normally needs no hashes.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io::{self, Read, Seek, SeekFrom};
 use std::ops::Range;
 use std::os::unix::fs::FileExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, OnceLock};
 
 use titan_manager::journal::CommittedContent;
@@ -17,6 +17,7 @@ use titan_platform::sync::lock;
 use titan_proto::codec;
 use titan_proto::files::{BlobId, ContentSource, FileEntry, FileEntryKind};
 use titan_proto::hash::BlobHasher;
+use titan_proto::id::JobId;
 use titan_spec::paths::path_to_bytes;
 use titan_store::hash::{hash_file, hash_open_file, symlink_content};
 use titan_store::versions::VersionStore;
@@ -42,6 +43,10 @@ pub struct InputListing {
     /// Identities from earlier batches that `--reuse` accepts in place of `identity`. The current inputs differ from
     /// those batches' inputs only by files that those batches wrote.
     pub identity_aliases: Vec<BlobId>,
+    /// The jobs whose outputs are among the entries.
+    pub producers: BTreeSet<JobId>,
+    /// The absolute paths of the files that are not a predecessor's version.
+    pub unproduced_paths: Vec<PathBuf>,
     /// The cached result of [`Self::encoded_entries`].
     pub(crate) encoded_entries: OnceLock<Option<(BlobId, Arc<[u8]>)>>,
 }

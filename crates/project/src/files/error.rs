@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use titan_config::values::split::format_range;
 use titan_config::{Diagnostic, Error};
-use titan_spec::glob::ExcludeError;
+use titan_spec::glob::{ExcludeError, UnreadableDirectory};
 use titan_spec::paths::{FileChanged, UnreadableInput, path_to_bytes, printable_path};
 
 use super::project::{IGNORE_FILE, MAX_FILES};
@@ -20,6 +20,13 @@ pub enum InputError {
     Missing { path: String, was_discovered: bool },
     #[error(transparent)]
     Unreadable(UnreadableInput),
+    #[error(transparent)]
+    UnreadableDirectory(#[from] UnreadableDirectory),
+    #[error(
+        "input '{0}' was neither uploaded when the batch was detached nor produced by a job; if rows name local files \
+         at run time, add their directory to the job's inputs"
+    )]
+    NotUploaded(String),
     #[error("input '{0}' does not match any file")]
     UnmatchedGlob(String),
     #[error("input '{0}' is not a regular file, directory or symlink")]
@@ -52,6 +59,15 @@ pub enum InputError {
 }
 
 impl InputError {
+    /// Rewords the error for the leader of a detached batch, which has only a copy of the project.
+    #[must_use]
+    pub fn on_leader(self) -> Self {
+        match self {
+            Self::Missing { path, .. } | Self::UnmatchedGlob(path) => Self::NotUploaded(path),
+            other => other,
+        }
+    }
+
     pub fn unreadable(path: &Path, source: io::Error) -> Self {
         Self::Unreadable(UnreadableInput { path: path.to_owned(), source })
     }

@@ -32,7 +32,7 @@ use titan_fs::temp_files::is_temp_file_name;
 use titan_manager::journal::FileAttributes;
 use titan_platform::timestamps;
 use titan_proto::files::{is_safe_symlink, parent_dirs, time_from_unix_nanos};
-use titan_spec::glob::expand;
+use titan_spec::glob::{LocalFiles, expand};
 use titan_spec::paths::{DeclaredInput, path_from_bytes, printable_path};
 
 use super::InputError;
@@ -290,7 +290,7 @@ fn find_matched_paths(root: &Path, input: &DeclaredInput) -> Result<Vec<Vec<u8>>
     }
     // Each match starts with the same `input.prefix_len` bytes as the pattern, such as `/data/`, so
     // `task_path_for_match` can strip that many bytes from it.
-    let matches = expand(root, &input.local_path);
+    let matches = expand(&LocalFiles(root), &input.local_path)?;
     if matches.is_empty() {
         return Err(InputError::UnmatchedGlob(printable_path(&input.local_path)));
     }

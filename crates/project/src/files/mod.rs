@@ -11,6 +11,9 @@
 //! - [`contents`]: hashes input files, and reads ranges of them for upload.
 //! - `version_index`: records which task wrote which version of each file.
 //! - [`view`]: selects the file versions that a task receives from the tasks that it depends on.
+//! - [`output_tree`]: presents a job's outputs to the axes that fan out over them.
+//! - [`provenance`]: finds the files that a task reads although no predecessor produced them. `output_catalog`: tells
+//!   whether a file could be an output. `old_inputs`: selects the files to warn about.
 //! - [`check`]: verifies that a host sends only the declared outputs.
 //! - `companions`: recognizes files that are valid only together, such as a database and its write-ahead log.
 //! - `report`: lists the outputs that may differ from those of running the tasks locally.
@@ -26,7 +29,11 @@ mod error;
 mod git;
 pub mod implied_dirs;
 pub mod listing;
+mod old_inputs;
+pub(crate) mod output_catalog;
+pub mod output_tree;
 pub mod project;
+pub mod provenance;
 mod report;
 mod stale;
 mod version_index;
@@ -35,6 +42,7 @@ pub mod view;
 use titan_proto::id::JobId;
 
 pub use error::InputError;
+pub use old_inputs::OldFiles;
 pub use report::{OutputConflict, OutputReport};
 use titan_spec::paths::{DeclaredInput, DeclaredOutput};
 pub use version_index::{FileAuthor, SharedVersionIndex, VersionLocation};
@@ -44,6 +52,8 @@ pub use version_index::{FileAuthor, SharedVersionIndex, VersionLocation};
 pub struct TaskFiles {
     /// The jobs whose outputs the task receives.
     pub input_jobs: Vec<JobId>,
+    /// The indexes of the dependencies through which the task receives the outputs of its partners.
+    pub input_joins: Vec<usize>,
     /// The task's own inputs.
     pub inputs: Vec<DeclaredInput>,
     /// The inputs that all tasks of the job share. They are used only to look up newer versions that upstream tasks

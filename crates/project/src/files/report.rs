@@ -7,8 +7,10 @@ use titan_config::paths::resolve_path;
 use titan_manager::journal::{OutputCaveat, OutputNoteKind};
 use titan_proto::files::unescape_glob;
 use titan_proto::id::TaskId;
+use titan_spec::batch::Job;
 use titan_spec::paths::path_from_bytes;
 
+use super::OldFiles;
 use super::stale::StaleSearch;
 use super::version_index::VersionIndex;
 
@@ -53,6 +55,7 @@ pub struct OutputReport {
     pub uncertain_mode_paths: Vec<Vec<u8>>,
     /// Files that match a declared output but predate the batch.
     pub stale_paths: Vec<Vec<u8>>,
+    pub old_files: OldFiles,
 }
 
 impl OutputReport {
@@ -60,8 +63,8 @@ impl OutputReport {
     ///
     /// [`Self::stale_paths`] stays empty unless `batch_has_finished` is set, because the remaining tasks may still
     /// replace those files.
-    pub fn new(version_index: &VersionIndex, root: &Path, batch_has_finished: bool) -> Self {
-        let mut report = Self::default();
+    pub fn new(version_index: &VersionIndex, jobs: &[Job], root: &Path, batch_has_finished: bool) -> Self {
+        let mut report = Self { old_files: OldFiles::find(version_index, jobs, root), ..Self::default() };
         let mut stale_search = StaleSearch::new(root, version_index);
         for (&(task, ref path), note) in &version_index.renamed_or_blocked_notes {
             match note.clone() {
@@ -80,6 +83,7 @@ impl OutputReport {
         }
         for ((caveat, path), task) in &version_index.caveats {
             let exists_locally = || resolve_path(root, path_from_bytes(path)).symlink_metadata().is_ok();
+            let accumulates = jobs.get(task.job.0 as usize).is_some_and(|job| job.accumulates);
             match caveat {
                 OutputCaveat::MultipleWriters => report.overwritten_paths.push(path.to_vec()),
                 OutputCaveat::Deleted if exists_locally() && !version_index.is_written_by_successor(*task, path) => {
@@ -91,8 +95,11 @@ impl OutputReport {
                 OutputCaveat::UncertainMode => report.uncertain_mode_paths.push(path.to_vec()),
                 OutputCaveat::NotWritten => report.unwritten_paths.push(unescape_glob(path)),
                 // For this caveat, `path` is an output pattern that may also match older files.
-                OutputCaveat::MayMatchOldFiles if batch_has_finished => stale_search.scan(path),
-                OutputCaveat::Deleted | OutputCaveat::MayMatchOldFiles => {}
+                OutputCaveat::MayMatchOldFiles if batch_has_finished && !accumulates => stale_search.scan(path),
+                OutputCaveat::Deleted
+                | OutputCaveat::MayMatchOldFiles
+                | OutputCaveat::OldInput
+                | OutputCaveat::PossiblyOldInput => {}
             }
         }
         report.stale_paths = stale_search

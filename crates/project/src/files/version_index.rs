@@ -21,7 +21,7 @@ use titan_manager::journal::{
 use titan_platform::sync::lock;
 use titan_proto::files::BlobId;
 use titan_proto::id::{JobId, TaskId};
-use titan_spec::order::TaskOrder;
+use titan_spec::order::{TaskOrder, TaskSet};
 use titan_spec::paths::{path_from_bytes, path_to_bytes};
 
 const MIN_TASK_ID: TaskId = TaskId { job: JobId(0), index: 0 };
@@ -38,7 +38,7 @@ pub struct SharedVersionIndex(Arc<Mutex<VersionIndex>>);
 #[derive(Debug, Default)]
 pub struct VersionIndex {
     /// The dependencies between tasks.
-    pub(super) order: TaskOrder,
+    pub order: TaskOrder,
     /// Each task's version of each path. The key is the original path, even if the file was saved under another name.
     versions_by_path: BTreeMap<(PathKey, TaskId), OutputVersion>,
     /// The paths of which each task has a version.
@@ -264,8 +264,41 @@ impl VersionIndex {
         self.versions_of_tasks(TaskId { job, index: 0 }..=TaskId { job, index: u32::MAX })
     }
 
+    /// Like [`Self::versions_of_tasks`], for tasks that need not be adjacent.
+    pub(super) fn versions_of_set(
+        &self,
+        tasks: &TaskSet,
+    ) -> impl Iterator<Item = (&PathKey, &OutputVersion)> + use<'_> {
+        let tasks = tasks.intersect(|task| self.paths_by_task.range(task..).next().map(|(task, _)| *task));
+        tasks.flat_map(|task| self.versions_of_tasks(task..=task))
+    }
+
     /// Returns the versions of `path` that `tasks` have committed, in task order.
-    pub(super) fn versions_at_path(
+    pub(super) fn versions_at_path<'a, 'p>(
+        &'a self,
+        path: &'p PathKey,
+        tasks: &TaskSet,
+    ) -> impl Iterator<Item = &'a OutputVersion> + use<'a, 'p> {
+        let tasks =
+            tasks.intersect(|task| self.versions_in_range(path, &(task..=MAX_TASK_ID)).next().map(|(task, _)| task));
+        tasks.map(|task| &self.versions_by_path[&(PathKey::clone(path), task)])
+    }
+
+    /// Returns the tasks that have written `path`, or have deleted it.
+    pub(super) fn writers(&self, path: &PathKey) -> impl Iterator<Item = TaskId> + use<'_> {
+        let versions = self.versions_in_range(path, &(MIN_TASK_ID..=MAX_TASK_ID));
+        versions.filter(|(_, version)| !version.content.is_unchanged()).map(|(task, _)| task)
+    }
+
+    /// Returns the last job in which a predecessor of `task` has written or deleted `path`.
+    pub fn producer_for(&self, task: TaskId, path: &[u8]) -> Option<JobId> {
+        let path = PathKey::from(path);
+        let has_written =
+            |tasks: &TaskSet| self.versions_at_path(&path, tasks).any(|version| !version.content.is_unchanged());
+        self.predecessors_at(task, &path).filter(has_written).last().map(|tasks| tasks.job)
+    }
+
+    fn versions_in_range(
         &self,
         path: &PathKey,
         tasks: &RangeInclusive<TaskId>,
@@ -288,18 +321,14 @@ impl VersionIndex {
     fn jobs_with_versions_at<'a>(&'a self, path: &'a PathKey) -> impl Iterator<Item = JobId> {
         let first_job_from = |min_job_id: u32| {
             let tasks = TaskId { job: JobId(min_job_id), index: 0 }..=MAX_TASK_ID;
-            self.versions_at_path(path, &tasks).next().map(|(task, _)| task.job)
+            self.versions_in_range(path, &tasks).next().map(|(task, _)| task.job)
         };
         iter::successors(first_job_from(0), move |job| first_job_from(job.0 + 1))
     }
 
-    /// Returns the predecessors of `task` as one range of task IDs per job. Jobs without a version of `path` are
+    /// Returns the predecessors of `task` as one set per job. Jobs without a version of `path` are
     /// skipped.
-    pub(super) fn predecessor_ranges_at<'a>(
-        &'a self,
-        task: TaskId,
-        path: &'a PathKey,
-    ) -> impl Iterator<Item = RangeInclusive<TaskId>> {
+    pub(super) fn predecessors_at<'a>(&'a self, task: TaskId, path: &'a PathKey) -> impl Iterator<Item = TaskSet> {
         self.jobs_with_versions_at(path)
             .take_while(move |job| *job < task.job)
             .filter_map(move |job| self.order.related_tasks(task, job))
@@ -323,12 +352,12 @@ impl VersionIndex {
 
     /// Returns `true` if a successor of `task` has written `path`.
     pub(super) fn is_written_by_successor(&self, task: TaskId, path: &PathKey) -> bool {
-        let successor_ranges = self
+        let successors = self
             .jobs_with_versions_at(path)
             .filter(|job| *job > task.job)
             .filter_map(|job| self.order.related_tasks(task, job));
         let mut contents =
-            successor_ranges.flat_map(|tasks| self.versions_at_path(path, &tasks)).map(|(_, version)| version.content);
+            successors.flat_map(|tasks| self.versions_at_path(path, &tasks)).map(|version| version.content);
         contents.any(|content| content != CommittedContent::Deleted && !content.is_unchanged())
     }
 
@@ -355,15 +384,15 @@ impl VersionIndex {
                 .content_history
                 .range(key(Some(MIN_TASK_ID))..=key(Some(MAX_TASK_ID)))
                 .filter_map(|(.., author)| *author);
-            let is_independent = |other: &TaskId| {
-                self.order.related_tasks(task, other.job).is_none_or(|related_tasks| !related_tasks.contains(other))
-            };
+            let is_independent = |other: &TaskId| !self.order.are_related(task, *other);
             (first_author_among(task..=task).map(|_| FileAuthor::ThisTaskOrNoAuthor))
                 // Check independent tasks before predecessors. An independent task that only ran `chmod` or `touch` has
                 // committed the same content as the predecessor, and its change must not be overlooked.
                 .or_else(|| authors.find(is_independent).map(FileAuthor::Independent))
                 .or_else(|| {
-                    self.predecessor_ranges_at(task, &path).find_map(first_author_among).map(FileAuthor::Predecessor)
+                    let first_author_in =
+                        |tasks: TaskSet| tasks.intersect(|first| first_author_among(first..=MAX_TASK_ID)).next();
+                    self.predecessors_at(task, &path).find_map(first_author_in).map(FileAuthor::Predecessor)
                 })
                 // Any other author, such as a successor, is treated as independent.
                 .or_else(|| first_author_among(MIN_TASK_ID..=MAX_TASK_ID).map(FileAuthor::Independent))

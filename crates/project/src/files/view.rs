@@ -93,7 +93,8 @@ impl InputView {
         let job_versions = jobs
             .into_iter()
             .filter_map(|job| version_index.order.related_tasks(task, job))
-            .flat_map(|tasks| version_index.versions_of_tasks(tasks));
+            .chain(task_files.input_joins.iter().map(|index| version_index.order.partners(task, *index).1))
+            .flat_map(|tasks| version_index.versions_of_set(&tasks));
         let mut seen = BTreeSet::new();
         let job_versions = job_versions.filter(|(_, version)| task_files.is_synced || !version.is_in_cache_directory());
         for (path, &OutputVersion { prefix_len, .. }) in
@@ -293,18 +294,30 @@ impl InputView {
         for file in &files {
             implied_dirs.add_parents(&file.task_path, &file.local_path);
         }
+        let passed_on = self
+            .inherited_versions
+            .values()
+            .filter(|(_, version)| matches!(version.content, CommittedContent::UnchangedInput(_)));
+        let unproduced_paths = files
+            .iter()
+            .filter(|file| file.kind != InputFileKind::Directory)
+            .map(|file| file.local_path.clone())
+            .chain(passed_on.map(|(path, _)| resolve_path(root, path_from_bytes(path))))
+            .collect();
+        let written = self.inherited_versions.values().filter(|(_, version)| !version.content.is_unchanged());
+        let producers = written.map(|(_, version)| version.task.job).collect();
         files.extend(inherited_files.into_values());
         files.sort_by(|a, b| a.task_path.cmp(&b.task_path));
         let is_inherited = |task_path: &[u8]| self.inherited_versions.contains_key(task_path);
         let listing = hasher.build_listing(files, is_local_agent, /* needs_verification */ &is_inherited)?;
         let implied_directories = implied_dirs.into_entries(root, |task_path| is_occupied(task_path, &listing.entries));
-        Ok(InputListing { implied_directories, ..listing })
+        Ok(InputListing { implied_directories, producers, unproduced_paths, ..listing })
     }
 }
 
 /// Matches `path` against `pattern`. As in a shell, hidden names match only if the pattern spells out the leading dot:
 /// `d/*` does not match `d/.env`, but `d/.*` does.
-fn matches_like_shell(pattern: &OutputPattern, path: &[u8]) -> bool {
+pub(super) fn matches_like_shell(pattern: &OutputPattern, path: &[u8]) -> bool {
     let count_hidden = |path: &[u8]| path.split(|byte| *byte == b'/').filter(|name| name.starts_with(b".")).count();
     pattern.matches(path) && count_hidden(path) <= count_hidden(&pattern.text)
 }
@@ -320,11 +333,8 @@ fn is_journal_of_other_version(
     let Some(database_path) = companions::database_path(path_from_bytes(path)) else { return false };
     let databases = find_newest_versions(version_index, task, &PathKey::from(path_to_bytes(database_path)));
     let Some(&database) = databases.first().filter(|database| !database.content.is_unchanged()) else { return false };
-    let was_seen_by_journal_author = database.task == journal.task
-        || version_index
-            .order
-            .related_tasks(journal.task, database.task.job)
-            .is_some_and(|tasks| tasks.contains(&database.task));
+    let was_seen_by_journal_author =
+        database.task == journal.task || version_index.order.are_related(journal.task, database.task);
     !was_seen_by_journal_author
         && [database, journal].iter().any(|version| matches!(version.location, VersionLocation::AtAlternatePath(_)))
 }
@@ -334,21 +344,18 @@ fn is_journal_of_other_version(
 /// There are several if the predecessors that wrote the path are independent of each other. The preferred version comes
 /// first.
 fn find_newest_versions<'v>(version_index: &'v VersionIndex, task: TaskId, path: &PathKey) -> Vec<&'v OutputVersion> {
-    let predecessor_ranges: Vec<_> = version_index.predecessor_ranges_at(task, path).collect();
+    let predecessors: Vec<_> = version_index.predecessors_at(task, path).collect();
     let mut newest = Vec::new();
     let mut replaced_blobs = BTreeSet::new();
-    for (range_index, tasks) in predecessor_ranges.iter().enumerate() {
-        for (author, version) in version_index.versions_at_path(path, tasks) {
-            // A version is replaced if a task that follows `author` and precedes `task` has changed the path.
-            let is_replaced = predecessor_ranges[range_index + 1..].iter().any(|later_range| {
-                let Some(successors) = version_index.order.related_tasks(author, later_range.start().job) else {
+    for (set_index, tasks) in predecessors.iter().enumerate() {
+        for version in version_index.versions_at_path(path, tasks) {
+            // A version is replaced if a task that follows its author and precedes `task` has changed the path.
+            let is_replaced = predecessors[set_index + 1..].iter().any(|later_tasks| {
+                let Some(successors) = version_index.order.related_tasks(version.task, later_tasks.job) else {
                     return false;
                 };
-                let overlap = *successors.start().max(later_range.start())..=*successors.end().min(later_range.end());
-                !overlap.is_empty()
-                    && version_index
-                        .versions_at_path(path, &overlap)
-                        .any(|(_, later_version)| !later_version.content.is_unchanged())
+                let mut later_versions = version_index.versions_at_path(path, &successors.intersection(later_tasks));
+                later_versions.any(|later_version| !later_version.content.is_unchanged())
             });
             if is_replaced { replaced_blobs.extend(version.content.blob()) } else { newest.push(version) }
         }
@@ -398,7 +405,7 @@ fn removal_entry(task_path: &[u8]) -> InputFile {
 ///
 /// The copy in the batch's version store is preferred. Without one, the file is read at its committed path, where the
 /// user may have edited it.
-fn input_file_for_version(
+pub(super) fn input_file_for_version(
     task_path: &[u8],
     root: &Path,
     committed_path: &[u8],

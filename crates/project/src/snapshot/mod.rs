@@ -139,7 +139,7 @@ impl InputSnapshot {
         }
     }
 
-    /// Records the hash of the Python environment for [`Self::combine_with_python_environment`]. The environment must
+    /// Records the hash of the Python environment for [`Self::python_environment_hash`]. The environment must
     /// already be installed.
     pub fn record_python_environment_hash(&mut self, batch: &Batch, batch_dir: &Path) {
         let Some(environment_hash) = self.venv_key.map(|venv_key| environment_identity(venv_key, batch_dir)) else {
@@ -149,12 +149,9 @@ impl InputSnapshot {
         self.python_environment_hashes = jobs.map(|(id, _)| (id, environment_hash)).collect();
     }
 
-    /// Mixes the hash of the job's Python environment, if it has one, into `task_identity`, the hash by which `--reuse`
-    /// recognizes a task.
-    pub fn combine_with_python_environment(&self, job: JobId, task_identity: BlobId) -> BlobId {
-        self.python_environment_hashes
-            .get(&job)
-            .map_or(task_identity, |environment_hash| BlobId::of_parts([task_identity, *environment_hash]))
+    /// Returns the hash by which `--reuse` recognizes the job's Python environment, if it has one.
+    pub fn python_environment_hash(&self, job: JobId) -> Option<BlobId> {
+        self.python_environment_hashes.get(&job).copied()
     }
 
     /// Returns the first job with the same shared inputs as `job`, or `None` if `job` has no shared inputs.

@@ -35,6 +35,8 @@ pub enum AxisValues {
     /// Floating-point numbers between two endpoints.
     #[serde(rename = "span")]
     Interpolated(InterpolatedRange),
+    /// Rows that each give a task several values.
+    Table(#[serde(with = "as_text")] Vec<Vec<Vec<u8>>>),
 }
 
 /// Numbers that are evenly spaced between two endpoints, on a linear or logarithmic scale.
@@ -53,6 +55,19 @@ pub struct InterpolatedRange {
 }
 
 impl TaskArray {
+    /// Creates an array with one element for each row.
+    pub fn from_rows(rows: Vec<Vec<Vec<u8>>>) -> Self {
+        Self { axes: vec![AxisValues::Table(rows)], ..Self::default() }
+    }
+
+    /// Returns the values at `positions` of each task, in order.
+    pub(crate) fn project(&self, positions: Vec<usize>) -> impl Iterator<Item = Vec<Vec<u8>>> {
+        (0..self.count() as u32).map(move |index| {
+            let values = self.values(index);
+            positions.iter().map(|position| values[*position].clone()).collect()
+        })
+    }
+
     /// Maps a task index to the position of its element in the array. The two differ only if `selected_position` is
     /// set.
     pub fn position(&self, index: u32) -> u32 {
@@ -72,7 +87,7 @@ impl TaskArray {
         self.axes.iter().map(AxisValues::count).fold(1, u64::saturating_mul)
     }
 
-    /// Returns the values of the task with this index, one for each axis.
+    /// Returns the values of the task with this index, one for each column of each axis.
     pub fn values(&self, index: u32) -> Vec<Vec<u8>> {
         // In a Cartesian product, the position is a mixed-radix number with one digit per axis. The last axis varies
         // fastest.
@@ -80,7 +95,10 @@ impl TaskArray {
         let mut values: Vec<Vec<u8>> = Vec::with_capacity(self.axes.len());
         for axis in self.axes.iter().rev() {
             let count = axis.count();
-            values.push(axis.value(if self.is_linked { remaining_position } else { remaining_position % count }));
+            axis.push_reversed(
+                if self.is_linked { remaining_position } else { remaining_position % count },
+                &mut values,
+            );
             remaining_position = if self.is_linked { remaining_position } else { remaining_position / count };
         }
         values.reverse();
@@ -93,16 +111,18 @@ impl AxisValues {
     pub fn count(&self) -> u64 {
         match self {
             Self::List(values) => values.len() as u64,
+            Self::Table(rows) => rows.len() as u64,
             Self::Range { count, .. } | Self::Interpolated(InterpolatedRange { count, .. }) => *count,
         }
     }
 
-    /// Returns the value at `position`, which must be less than [`Self::count`].
-    pub fn value(&self, position: u64) -> Vec<u8> {
-        match *self {
-            Self::List(ref values) => values[position as usize].clone(),
-            Self::Range { first, step, .. } => (first + step * position as i64).to_string().into_bytes(),
-            Self::Interpolated(range) => range.value(position),
+    /// Appends the values at `position`, last column first. The position must be less than [`Self::count`].
+    fn push_reversed(&self, position: u64, values: &mut Vec<Vec<u8>>) {
+        match self {
+            Self::List(list) => values.push(list[position as usize].clone()),
+            Self::Range { first, step, .. } => values.push((first + step * position as i64).to_string().into_bytes()),
+            Self::Interpolated(range) => values.push(range.value(position)),
+            Self::Table(rows) => values.extend(rows[position as usize].iter().rev().cloned()),
         }
     }
 }
@@ -141,7 +161,8 @@ mod tests {
     use super::*;
 
     fn formatted_values(axis: &AxisValues) -> Vec<String> {
-        (0..axis.count()).map(|position| String::from_utf8(axis.value(position)).unwrap()).collect()
+        let array = TaskArray { axes: vec![axis.clone()], ..TaskArray::default() };
+        (0..axis.count() as u32).map(|index| String::from_utf8(array.values(index).concat()).unwrap()).collect()
     }
 
     fn linear(first: f64, last: f64, count: u64) -> InterpolatedRange {

@@ -1,6 +1,7 @@
 //! The specification of a job: its command or kernel (built-in computation), parameter values, files and resource
 //! request.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -17,9 +18,10 @@ use titan_proto::command::CommandArg;
 use titan_proto::id::JobId;
 
 use super::array::TaskArray;
+use super::deferred::DeferredArray;
+use super::file_query::FileQuery;
 use super::lists::ValueLists;
 use super::service::ServiceSettings;
-use crate::order::{JobNode, TaskOrder};
 use crate::paths::{DeclaredInput, FileVersion, printable_path};
 
 /// One job of a batch. Jobs are normally created with a [`JobBuilder`](super::JobBuilder), which validates them.
@@ -92,6 +94,12 @@ pub struct Job {
     /// completion.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub service: Option<ServiceSettings>,
+    /// The files from which axes got their values when the batch started.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub axis_files: Vec<FileQuery>,
+    /// Whether the job's inputs and outputs are meant to include files from earlier runs.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub accumulates: bool,
 }
 
 /// Settings for uploading the batch's root directory to the hosts (`--sync`).
@@ -266,6 +274,28 @@ pub enum JobValues {
     /// The values are supplied while the batch runs: through the library API, or from the journal of a detached batch.
     #[serde(rename = "given")]
     Dynamic,
+    /// One task per row, where the rows are read once the job's dependencies have finished.
+    Deferred(DeferredArray),
+}
+
+impl JobValues {
+    /// Returns the array as far as it is known when the batch starts. See [`DeferredArray::preview`].
+    pub fn preview(&self) -> Option<Cow<'_, TaskArray>> {
+        match self {
+            Self::Array(array) => Some(Cow::Borrowed(array)),
+            Self::Deferred(deferred) => Some(Cow::Owned(deferred.preview())),
+            Self::Lists(_) | Self::OnHost(_) | Self::Dynamic => None,
+        }
+    }
+
+    /// Returns `true` if the template expands for the preview as it will for the tasks.
+    pub fn can_expand(&self, template: &Template) -> bool {
+        if let Self::Deferred(deferred) = self { deferred.can_expand(template) } else { true }
+    }
+
+    pub fn is_deferred(&self) -> bool {
+        matches!(self, Self::Deferred(_))
+    }
 }
 
 impl Default for JobValues {
@@ -298,6 +328,10 @@ pub enum InputSpec {
     /// All outputs of another job.
     #[serde(rename = "of_job")]
     JobOutputs(JobId),
+    /// The outputs of the tasks that the task waits for through one of its job's dependencies.
+    PartnerOutputs { dependency_index: usize },
+    /// What `--only` turns [`Self::PartnerOutputs`] into: the key of each row, and the paths for each key.
+    PathsByKey { keys: Vec<u32>, paths: Vec<Vec<Template>> },
 }
 
 impl InputSpec {
@@ -329,10 +363,16 @@ pub enum StdinSpec {
         /// The file's size and modification time when it was split, for detecting later changes.
         version: FileVersion,
     },
-    /// One part of a file that is divided into a fixed number of parts, `count`. The task's last value is its 1-based
-    /// part number.
+    /// One part of a file that is divided into a fixed number of parts, `count`. The task's value at `position`, or
+    /// else its last one, is its 1-based part number.
     #[serde(rename = "part")]
-    FilePart { file: Template, count: u64, rules: SplitRules },
+    FilePart {
+        file: Template,
+        count: u64,
+        rules: SplitRules,
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        position: Option<usize>,
+    },
 }
 
 impl StdinSpec {
@@ -376,6 +416,15 @@ impl Workdir {
 }
 
 impl Job {
+    /// Returns the jobs that the inputs name.
+    pub fn input_jobs(&self) -> impl Iterator<Item = JobId> {
+        self.inputs.iter().filter_map(|input| match input {
+            InputSpec::JobOutputs(job) => Some(*job),
+            InputSpec::PartnerOutputs { dependency_index } => Some(self.dependencies[*dependency_index].job),
+            _ => None,
+        })
+    }
+
     /// Returns `true` if the job declares any inputs, outputs or checkpoint.
     pub fn has_files(&self) -> bool {
         !self.inputs.is_empty() || self.has_output_files() || self.has_shared_inputs() || self.checkpoint.is_some()
@@ -419,16 +468,4 @@ pub fn expand_command(
         }
         RunSpec::Kernel(_) | RunSpec::KernelPerTask { .. } => Vec::new(),
     }
-}
-
-/// Builds the task order of `jobs`.
-///
-/// Each job is paired with its group size: the number of tasks that a per-task dependency treats as one unit.
-pub fn task_order<'j>(jobs: impl Iterator<Item = (&'j Job, u32)>) -> TaskOrder {
-    TaskOrder::new(jobs.map(|(job, group_size)| JobNode {
-        dependencies: job.dependencies.clone(),
-        group_size: group_size.max(1),
-        is_service: job.service.is_some(),
-        has_inputs: job.has_shared_inputs() || !job.inputs.is_empty(),
-    }))
 }

@@ -9,6 +9,8 @@
 //! - [`service`]: settings of long-running services.
 //! - [`update`]: updates to the services of a running batch.
 //! - [`mod@array`]: values that are computed from a task's index.
+//! - [`deferred`]: values that are read from the outputs of other jobs. [`file_query`]: how files become values.
+//! - [`join`]: pairs the rows of two jobs.
 //! - [`lists`]: values that are read from lists while the batch runs.
 //! - [`packing`]: passing multiple values to one task.
 //! - [`output`]: how task output is printed and saved.
@@ -17,8 +19,11 @@
 pub(crate) mod array;
 pub mod builder;
 pub mod command_line;
+pub mod deferred;
+pub mod file_query;
 pub mod host_request;
 pub mod job;
+pub mod join;
 pub mod lists;
 pub mod output;
 pub mod packing;
@@ -93,7 +98,7 @@ pub enum BatchKind {
 }
 
 /// Identifies the batch file that a batch was created from.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BatchFileInfo {
     /// The absolute path.
     #[serde(with = "as_text")]
@@ -105,6 +110,9 @@ pub struct BatchFileInfo {
     /// Hash of the file's contents when the batch started.
     #[serde(rename = "text")]
     pub content_hash: BlobId,
+    /// The `--set` and `--env` arguments, which a command needs in order to run the same tasks again.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub arguments: Vec<String>,
 }
 
 /// Scheduling settings of one batch.

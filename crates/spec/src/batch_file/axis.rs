@@ -1,43 +1,68 @@
-//! Reads the axes of a job's `array` key. An axis is a named sequence of values, and each task takes one value from
+//! Reads one axis of a job's `array` key. An axis is a named sequence of values, and each task takes one value from
 //! each axis.
 //!
 //! Numeric ranges are stored by their endpoints, and are never expanded into lists. The paths in `lines` and `glob`
 //! axes are resolved against the base and home directories in an [`Anchor`].
 
 use std::collections::VecDeque;
-use std::fs::File;
-use std::io::Read;
-use std::os::unix::ffi::OsStrExt;
-use std::path::Path;
+use std::io;
+use std::os::unix::ffi::OsStringExt;
 
-use titan_config::text::is_confusable_space;
+use titan_config::ValueError;
 use titan_config::toml_file::anchor::Anchor;
 use titan_config::toml_file::{
     ErrorCollector, SectionReader, SectionSchema, canonical_scalar_text, check_no_nul, scalar_text,
 };
-use titan_config::units::human_size;
+use titan_proto::id::JobId;
 use toml::Spanned;
-use toml::de::{DeTable, DeValue};
+use toml::de::DeValue;
 
-use super::{InlinedFile, LegacyBatchFile};
+use super::LegacyBatchFile;
+use super::names::JobNameIndex;
+use crate::batch::deferred::{Axis, AxisSource};
+use crate::batch::file_query::{FileQuery, FileQueryError, FileQueryKind};
 use crate::batch::{AxisValues, InterpolatedRange};
-use crate::glob;
+use crate::glob::LocalFiles;
 
-/// Maximum size of the file that a `lines` axis reads.
-const MAX_LINES_FILE_BYTES: u64 = 512 << 20;
+/// The keys that determine the kind of an axis, each with the other keys that it allows.
+const AXIS_KINDS: [(&str, &[&str]); 7] = [
+    ("range", &["step"]),
+    ("linear", &["count"]),
+    ("geometric", &["count"]),
+    ("lines", &["from"]),
+    ("glob", &["from"]),
+    ("table", &["from", "separator"]),
+    ("job", &[]),
+];
 
-#[derive(Debug, Clone, PartialEq)]
-pub(super) struct Axis {
-    pub(super) name: String,
-    pub(super) values: AxisValues,
+pub(super) enum DeclaredAxis {
+    /// An axis, and the query that provides its values, if any.
+    Own(Axis, Option<FileQuery>),
+    /// The values of the column with the same name in another job.
+    OfJob(JobId),
+}
+
+impl DeclaredAxis {
+    pub(super) fn known(name: &str, values: AxisValues) -> Self {
+        Self::Own(Axis::new(name, AxisSource::Known(values)), None)
+    }
 }
 
 /// The keys of a table that defines an axis, such as `{ range = [1, 9] }`.
 const AXIS_SCHEMA: SectionSchema = SectionSchema {
     name: "an array axis",
-    keys: &["range", "step", "linear", "geometric", "count", "lines", "glob"],
+    keys: &["range", "step", "linear", "geometric", "count", "lines", "glob", "table", "separator", "from", "job"],
     aliases: &[],
-    suggestions: &[("file", "lines"), ("files", "glob"), ("log", "geometric"), ("num", "count")],
+    suggestions: &[
+        ("file", "lines"),
+        ("files", "glob"),
+        ("log", "geometric"),
+        ("num", "count"),
+        ("csv", "table"),
+        ("sep", "separator"),
+        ("delimiter", "separator"),
+        ("colsep", "separator"),
+    ],
 };
 
 /// Marks a saved batch file whose numbers are passed to tasks verbatim. If present, the marker is the only value in the
@@ -54,141 +79,135 @@ const VERBATIM_NUMBERS_MARKER: &[u8] = b"\0numbers as written";
 ///
 /// Older versions of Titan saved the batch file instead of the parsed jobs, so resuming such a *legacy* batch parses
 /// the file again. The loader then reproduces the values that the batch started with.
-#[derive(Debug)]
-pub(super) struct AxisLoader {
+pub(super) struct AxisLoader<'a> {
+    anchor: Anchor<'a>,
+    job_names: &'a JobNameIndex,
     /// The saved values of the remaining `lines` and `glob` axes of a legacy batch. `None` for a new batch.
     legacy_axes: Option<VecDeque<Vec<Vec<u8>>>>,
     /// Whether numbers are passed to tasks exactly as they were written, instead of being normalized.
     keeps_numbers_verbatim: bool,
-    /// The files of the `lines` axes of the current job.
-    pub(super) inlined_files: Vec<InlinedFile>,
 }
 
-impl AxisLoader {
-    pub(super) fn new(legacy_file: Option<&LegacyBatchFile>) -> Self {
+impl<'a> AxisLoader<'a> {
+    pub(super) fn new(anchor: Anchor<'a>, job_names: &'a JobNameIndex, legacy_file: Option<&LegacyBatchFile>) -> Self {
         let keeps_numbers_verbatim = legacy_file.is_none_or(|file| {
             file.external_axes.back().is_some_and(|last_axis| *last_axis == [VERBATIM_NUMBERS_MARKER])
         });
         Self {
+            anchor,
+            job_names,
             legacy_axes: legacy_file.map(|file| file.external_axes.clone()),
             keeps_numbers_verbatim,
-            inlined_files: Vec::new(),
         }
     }
 
-    /// Converts a TOML scalar to the text that tasks receive.
-    fn value_text(&self, value: &DeValue<'_>) -> Option<String> {
-        if self.keeps_numbers_verbatim { scalar_text(value) } else { canonical_scalar_text(value) }
-    }
-
-    /// Returns the values of the next axis that comes from the file system (`lines` or `glob`). A legacy batch uses its
-    /// saved values instead of calling `read`.
-    fn load_external_axis(&mut self, read: impl FnOnce() -> Option<Vec<Vec<u8>>>) -> Option<AxisValues> {
-        let values = match &mut self.legacy_axes {
-            Some(legacy_axes) => legacy_axes.pop_front(),
-            None => read(),
-        };
-        values.map(AxisValues::List)
-    }
-}
-
-/// Reads the axes of an array, in source order.
-pub(super) fn read_axes(
-    table: &DeTable<'_>,
-    anchor: Anchor<'_>,
-    loader: &mut AxisLoader,
-    errors: &mut ErrorCollector,
-) -> Vec<Axis> {
-    let mut entries: Vec<_> = table.iter().collect();
-    entries.sort_by_key(|(name, _)| name.span().start);
-    let mut axes = Vec::new();
-    for (name, value) in entries {
-        let axis_name = name.get_ref();
-        let is_valid_name = axis_name.starts_with(|c: char| c.is_ascii_lowercase())
-            && axis_name.bytes().all(|b| b.is_ascii_lowercase() || b.is_ascii_digit() || b == b'_');
-        if !is_valid_name {
-            let message = format!("'{axis_name}' is not a valid axis name");
-            errors.add(name.span(), message, "use lowercase letters, digits and '_', starting with a letter");
+    pub(super) fn read(
+        &mut self,
+        name: &str,
+        value: &Spanned<DeValue<'_>>,
+        errors: &mut ErrorCollector,
+    ) -> Option<DeclaredAxis> {
+        match value.get_ref() {
+            DeValue::Array(items) => Some(DeclaredAxis::known(name, self.read_list(items, errors)?)),
+            DeValue::Table(_) => self.read_table(name, &mut SectionReader::open_value(&AXIS_SCHEMA, value, errors)?),
+            _ => {
+                let hint = "use [1, 2, 3], { range = [1, 9] }, { lines = \"FILE\" } or { glob = \"*.txt\" }";
+                errors.add(value.span(), "an axis must be an array or a table", hint);
+                None
+            }
         }
-        // Keep an invalid axis as an empty one, so that placeholders that refer to it do not cause follow-up errors.
-        let values = read_axis_values(value, anchor, loader, errors).unwrap_or(AxisValues::List(Vec::new()));
-        axes.push(Axis { name: axis_name.to_string(), values });
     }
-    axes
-}
 
-fn read_axis_values(
-    value: &Spanned<DeValue<'_>>,
-    anchor: Anchor<'_>,
-    loader: &mut AxisLoader,
-    errors: &mut ErrorCollector,
-) -> Option<AxisValues> {
-    match value.get_ref() {
-        DeValue::Array(items) => {
-            let mut values = Vec::new();
-            for item in items.iter() {
-                match loader.value_text(item.get_ref()) {
-                    Some(text) if check_no_nul(&text).is_err() => {
-                        errors.add(item.span(), "a value cannot contain a NUL byte", "");
-                    }
-                    Some(text) => values.push(text.into_bytes()),
-                    None => {
-                        let is_scalar = !matches!(item.get_ref(), DeValue::Array(_) | DeValue::Table(_));
-                        let hint = if is_scalar { "put the value in quotes" } else { "" };
-                        errors.add(item.span(), "an axis value must be a string or a number", hint);
-                    }
+    fn read_list(&self, items: &[Spanned<DeValue<'_>>], errors: &mut ErrorCollector) -> Option<AxisValues> {
+        let to_text = if self.keeps_numbers_verbatim { scalar_text } else { canonical_scalar_text };
+        let mut values = Vec::new();
+        for item in items {
+            match to_text(item.get_ref()) {
+                Some(text) if check_no_nul(&text).is_err() => {
+                    errors.add(item.span(), "a value cannot contain a NUL byte", "");
+                }
+                Some(text) => values.push(text.into_bytes()),
+                None => {
+                    let is_scalar = !matches!(item.get_ref(), DeValue::Array(_) | DeValue::Table(_));
+                    let hint = if is_scalar { "put the value in quotes" } else { "" };
+                    errors.add(item.span(), "an axis value must be a string or a number", hint);
                 }
             }
-            (values.len() == items.len()).then_some(AxisValues::List(values))
         }
-        DeValue::Table(_) => read_axis_table(value, anchor, loader, errors),
-        _ => {
-            let hint = "use [1, 2, 3], { range = [1, 9] }, { lines = \"FILE\" } or { glob = \"*.txt\" }";
-            errors.add(value.span(), "an axis must be an array or a table", hint);
-            None
+        (values.len() == items.len()).then_some(AxisValues::List(values))
+    }
+
+    /// Reads an axis that is defined by a TOML table instead of a literal list.
+    fn read_table(&mut self, name: &str, section: &mut SectionReader<'_, '_>) -> Option<DeclaredAxis> {
+        let present_kinds: Vec<_> = AXIS_KINDS.into_iter().filter(|(key, _)| section.has_key(key)).collect();
+        let [(kind, allowed_keys)] = present_kinds[..] else {
+            let span = section.span();
+            let message =
+                "an axis must have exactly one of these keys: range, linear, geometric, lines, glob, table or job";
+            section.errors().add(span, message, "");
+            return None;
+        };
+        for key in AXIS_SCHEMA.keys {
+            if *key != kind && !allowed_keys.contains(key) && section.has_key(key) {
+                section.reject_value(key, format!("{key} cannot be used with {kind}"), "remove this key");
+            }
+        }
+        let query_kind = match kind {
+            "glob" => FileQueryKind::Glob,
+            "lines" => FileQueryKind::Lines,
+            "table" => FileQueryKind::Table { separator: section.parse_with("separator", parse_separator) },
+            "job" => return self.read_job(section, "job").map(DeclaredAxis::OfJob),
+            "range" => return Some(DeclaredAxis::known(name, read_range(section)?)),
+            // The version that normalized numbers also left rounding errors in computed values.
+            _ => {
+                return Some(DeclaredAxis::known(name, read_interpolated(section, kind, self.keeps_numbers_verbatim)?));
+            }
+        };
+        let path = section.path(kind)?;
+        let path = self.anchor.expand_tilde(&path).unwrap_or(path);
+        let query = FileQuery { kind: query_kind, path: path.into_os_string().into_vec() };
+        if let Some(legacy_axes) = &mut self.legacy_axes {
+            return Some(DeclaredAxis::known(name, AxisValues::List(legacy_axes.pop_front()?)));
+        }
+        let mut axis = Axis::new(name, AxisSource::Known(AxisValues::List(Vec::new())));
+        if section.has_key("from") {
+            axis = Axis::new(name, AxisSource::Outputs { job: self.read_job(section, "from")?, query: query.clone() });
+        } else {
+            match query.run(&LocalFiles(self.anchor.base_dir)) {
+                Ok(values) => axis.set_values(values),
+                Err(error) => section.reject_value(kind, error.to_string(), self.query_hint(&error)),
+            }
+        }
+        Some(DeclaredAxis::Own(axis, Some(query)))
+    }
+
+    fn read_job(&self, section: &mut SectionReader<'_, '_>, key: &str) -> Option<JobId> {
+        let name = section.string(key)?;
+        if self.job_names.service_ports.contains_key(&name) {
+            section.reject_value(key, format!("service '{name}' cannot provide an axis"), "");
+            return None;
+        }
+        self.job_names.resolve(&name, section.value_span(key), section.errors())
+    }
+
+    fn query_hint(&self, error: &FileQueryError) -> &'static str {
+        match error {
+            FileQueryError::TooLarge(_) => "check that this is the right file",
+            FileQueryError::NotText(_) => "save the file as UTF-8",
+            FileQueryError::Unreadable(_, error) if error.kind() != io::ErrorKind::NotFound => "",
+            FileQueryError::NoMatch(_) | FileQueryError::Unreadable(..) if self.job_names.indices.len() > 1 => {
+                "to use the outputs of another job, add from = \"JOB\""
+            }
+            _ => "",
         }
     }
 }
 
-/// Reads an axis that is defined by a table instead of a literal list.
-fn read_axis_table(
-    value: &Spanned<DeValue<'_>>,
-    anchor: Anchor<'_>,
-    loader: &mut AxisLoader,
-    errors: &mut ErrorCollector,
-) -> Option<AxisValues> {
-    let mut section = SectionReader::open_value(&AXIS_SCHEMA, value, errors)?;
-    let present_kinds: Vec<&str> =
-        ["range", "linear", "geometric", "lines", "glob"].into_iter().filter(|key| section.has_key(key)).collect();
-    let [kind] = present_kinds[..] else {
-        let span = section.span();
-        section.errors().add(
-            span,
-            "an axis must have exactly one of these keys: range, linear, geometric, lines or glob",
-            "",
-        );
-        return None;
-    };
-    let allowed_extra_keys: &[&str] = match kind {
-        "range" => &["step"],
-        "linear" | "geometric" => &["count"],
-        _ => &[],
-    };
-    let is_disallowed = |key: &&str| !allowed_extra_keys.contains(key) && section.has_key(key);
-    for key in ["step", "count"].into_iter().filter(is_disallowed).collect::<Vec<_>>() {
-        section.reject_value(key, format!("{key} cannot be used with {kind}"), "remove this key");
-    }
-    match kind {
-        "range" => read_range(&mut section),
-        "lines" => {
-            let path = section.path("lines")?;
-            let values = loader.load_external_axis(|| read_lines(&mut section, &path, anchor));
-            loader.inlined_files.push(InlinedFile { path, key: "array" });
-            values
-        }
-        "glob" => loader.load_external_axis(|| read_glob(&mut section, anchor)),
-        // The version that normalized numbers also left rounding errors in computed values, so one flag controls both.
-        _ => read_interpolated(&mut section, kind, loader.keeps_numbers_verbatim),
+fn parse_separator(text: &str) -> Result<u8, ValueError> {
+    match text.as_bytes() {
+        b"\\t" => Ok(b'\t'),
+        [byte] if !b"\"\r\n\0".contains(byte) => Ok(*byte),
+        _ => Err(ValueError::new("not a separator", "use one character, such as \";\" or \"\\t\"")),
     }
 }
 
@@ -274,51 +293,4 @@ fn read_interpolated(
         return None;
     }
     Some(AxisValues::Interpolated(InterpolatedRange { first, last, count, is_geometric, trims_rounding_error }))
-}
-
-fn read_lines(section: &mut SectionReader<'_, '_>, path: &Path, anchor: Anchor<'_>) -> Option<Vec<Vec<u8>>> {
-    let mut text = Vec::new();
-    let read_result =
-        File::open(anchor.resolve(path)).and_then(|file| file.take(MAX_LINES_FILE_BYTES + 1).read_to_end(&mut text));
-    match read_result {
-        Ok(_) if text.len() as u64 > MAX_LINES_FILE_BYTES => {
-            let message = format!("{} is larger than {}", path.display(), human_size(MAX_LINES_FILE_BYTES));
-            section.reject_value("lines", message, "check that this is the right file");
-            return None;
-        }
-        Ok(_) => {}
-        Err(error) => {
-            section.reject_value("lines", format!("cannot read {}: {error}", path.display()), "");
-            return None;
-        }
-    };
-    let text = titan_config::encoding::normalize_text(text);
-    if text.contains(&0) {
-        section.reject_value(
-            "lines",
-            format!("{} contains a NUL byte, so it is not a text file", path.display()),
-            "save the file as UTF-8",
-        );
-        return None;
-    }
-    let lines = text.split(|byte| *byte == b'\n').map(trim_confusable_spaces).filter(|line| !line.is_empty());
-    Some(lines.map(<[u8]>::to_vec).collect())
-}
-
-/// Trims invisible and lookalike whitespace, such as no-break spaces.
-///
-/// These characters come from text that was copied from web pages, and are never an intended part of a value.
-fn trim_confusable_spaces(line: &[u8]) -> &[u8] {
-    str::from_utf8(line).map_or(line, |text| text.trim_matches(is_confusable_space).as_bytes())
-}
-
-fn read_glob(section: &mut SectionReader<'_, '_>, anchor: Anchor<'_>) -> Option<Vec<Vec<u8>>> {
-    let pattern = section.path("glob")?;
-    let expanded_pattern = anchor.expand_tilde(&pattern);
-    let matches = glob::expand(anchor.base_dir, expanded_pattern.as_deref().unwrap_or(&pattern).as_os_str().as_bytes());
-    if matches.is_empty() {
-        section.reject_value("glob", format!("no file matches {}", pattern.display()), "");
-        return None;
-    }
-    Some(matches)
 }

@@ -1,26 +1,28 @@
 //! Reads a `[[job]]` table of a batch file.
 
+use std::cell::OnceCell;
 use std::ops::Range;
 
 use titan_config::ValueError;
-use titan_config::suggest::closest_match;
 use titan_config::templates::Template;
-use titan_config::text::shorten;
 use titan_config::toml_file::anchor::Anchor;
-use titan_config::toml_file::{ErrorCollector, SectionReader, SectionSchema, array_hint};
+use titan_config::toml_file::{ErrorCollector, SectionReader, SectionSchema};
 use titan_manager::{JobDependency, RerunPolicy};
-use titan_proto::id::JobId;
 use toml::Spanned;
 use toml::de::DeValue;
 
-use super::axis::{self, Axis, AxisLoader};
+use super::array::JobArray;
 use super::names::JobNameIndex;
 use super::settings::InheritableSettings;
 use super::template::{self, TemplateScope};
-use super::{JobEntry, JobSpans, run, split};
+use super::variables::Variables;
+use super::{InlinedFile, JobEntry, JobSpans, run, split};
 use crate::batch::builder::{JobError, JobErrorKind, JobOption};
+use crate::batch::deferred::DeferredArray;
+use crate::batch::file_query::FileQueryKind;
 use crate::batch::job::EnvVar;
-use crate::batch::{FrontEnd, InputSpec, JobBuilder, JobValues, RunSpec, StdinSpec, TaskArray, Workdir};
+use crate::batch::{FrontEnd, JobBuilder, JobValues, StdinSpec, TaskArray, Workdir};
+use crate::paths::path_from_bytes;
 
 const JOB_SCHEMA: SectionSchema = SectionSchema {
     name: "[[job]]",
@@ -58,6 +60,8 @@ const JOB_SCHEMA: SectionSchema = SectionSchema {
         "rerun",
         "idempotent",
         "after",
+        "plus",
+        "accumulate",
     ],
     aliases: &[],
     suggestions: &[
@@ -80,19 +84,6 @@ const JOB_SCHEMA: SectionSchema = SectionSchema {
     ],
 };
 
-const INPUT_SCHEMA: SectionSchema =
-    SectionSchema { name: "an input", keys: &["from", "to", "job"], aliases: &[], suggestions: &[("path", "from")] };
-const DEPENDENCY_SCHEMA: SectionSchema = SectionSchema {
-    name: "an 'after' entry",
-    keys: &["job", "each", "when"],
-    aliases: &[],
-    suggestions: &[("name", "job"), ("on", "when")],
-};
-
-/// The accepted values of a dependency's `when` key, each paired with whether the upstream job is allowed to fail.
-/// `ended` is a deprecated alias of `finished`.
-const WHEN_KEYWORDS: [(&str, bool); 3] = [("completed", false), ("finished", true), ("ended", true)];
-
 /// Reads the keys of one `[[job]]` or `[[service]]` table.
 pub(super) struct JobReader<'t, 'p, 'n> {
     /// The table being read, which also collects the errors.
@@ -100,10 +91,38 @@ pub(super) struct JobReader<'t, 'p, 'n> {
     pub(super) job_names: &'n JobNameIndex,
     /// The base and home directories against which local paths are resolved.
     pub(super) anchor: Anchor<'n>,
-    /// The axes of the job's `array`: named lists of values that placeholders can refer to.
-    pub(super) axes: Vec<Axis>,
-    /// The names of the service's ports. `None` when reading a job.
-    pub(super) port_names: Option<Vec<String>>,
+    pub(super) scope: TemplateScope<'n>,
+    /// The dependencies that were read so far, each with the span that it comes from.
+    pub(super) dependencies: Vec<(JobDependency, Range<usize>)>,
+}
+
+/// What all jobs and services of a file are read with.
+#[derive(Clone, Copy)]
+pub(super) struct FileScope<'n> {
+    pub(super) job_names: &'n JobNameIndex,
+    pub(super) defaults: &'n InheritableSettings,
+    pub(super) variables: &'n Variables,
+    pub(super) anchor: Anchor<'n>,
+}
+
+impl<'n> FileScope<'n> {
+    /// Returns the reader of a table, which has already read the `after` key.
+    pub(super) fn reader<'t, 'p>(
+        self,
+        mut section: SectionReader<'t, 'p>,
+        scope: TemplateScope<'n>,
+    ) -> JobReader<'t, 'p, 'n> {
+        let Self { job_names, variables, anchor, .. } = self;
+        let scope = TemplateScope {
+            variables: Some(variables),
+            is_lenient: section.errors().is_lenient(),
+            ports_by_service: Some(&job_names.service_ports),
+            ..scope
+        };
+        let mut reader = JobReader { section, job_names, anchor, scope, dependencies: Vec::new() };
+        reader.read_after_key();
+        reader
+    }
 }
 
 /// Reads the `name` key of a job or service. Reports `missing_message` if the key is absent.
@@ -120,25 +139,22 @@ pub(super) fn read_name(section: &mut SectionReader<'_, '_>, missing_message: &s
 /// After any other error, the readable parts of the job are still returned, in an entry that is marked invalid.
 pub(super) fn read<'t>(
     value: &'t Spanned<DeValue<'t>>,
-    job_names: &JobNameIndex,
-    defaults: &InheritableSettings,
-    anchor: Anchor<'_>,
-    axis_loader: &mut AxisLoader,
+    JobArray { definition, columns, files, split: stdin_split, has_errors, .. }: JobArray,
+    file: FileScope<'_>,
     errors: &mut ErrorCollector,
 ) -> Option<JobEntry> {
     let initial_error_count = errors.count();
     let mut section = SectionReader::open_value(&JOB_SCHEMA, value, errors)?;
     let name = read_name(&mut section, "job has no name");
-    let error_count_before_axes = section.errors().count();
-    let mut axes = read_array_axes(&mut section, anchor, axis_loader);
-    let stdin_split = split::read(&mut section, &mut axes);
-    let axes_are_valid = section.errors().count() == error_count_before_axes;
-    let is_linked = section.boolean("link").unwrap_or(false);
-    let settings = defaults.clone().with_overrides(&mut section);
-    let mut reader = JobReader { section, job_names, anchor, axes, port_names: None };
-    if is_linked && axes_are_valid {
-        reader.check_linked_lengths();
-    }
+    // The array has the value already, so this only checks its type.
+    section.boolean("link");
+    let settings = file.defaults.clone().with_overrides(&mut section);
+    let array = definition.is_known().then(|| definition.to_array());
+    // The chunk is the last value, unless the columns of an unread table follow it.
+    let position = columns.find(split::CHUNK_AXIS).filter(|_| columns.is_open);
+    let task_count = array.as_ref().map(TaskArray::count);
+    let scope = TemplateScope { columns, allows_plus: settings.allows_plus, task_count, ..TemplateScope::default() };
+    let mut reader = file.reader(section, scope);
     let mut spans = reader.collect_spans(&JOB_SCHEMA);
     let mut builder = settings.builder.clone();
     let job = &mut builder.job;
@@ -149,11 +165,14 @@ pub(super) fn read<'t>(
     job.outputs = reader.read_outputs();
     let stdin = reader.section.string("stdin");
     job.stdin = match (stdin.and_then(|text| reader.parse_path(&text, spans.value_span("stdin"))), stdin_split) {
-        (Some(file), Some((count, rules))) => StdinSpec::FilePart { file, count, rules },
+        (Some(file), Some((count, rules))) => StdinSpec::FilePart { file, count, rules, position },
         (stdin, _) => stdin.map_or(StdinSpec::Null, StdinSpec::File),
     };
     job.env = reader.read_env(&settings);
-    (job.dependencies, spans.dependencies) = reader.read_dependencies(&job.run, &job.env);
+    for producer in definition.producers() {
+        reader.require_entire_job(producer, spans.value_span("array"));
+    }
+    (job.dependencies, spans.dependencies) = reader.take_dependencies(&job.run, &job.env);
     builder.idempotent = reader.section.boolean("idempotent");
     builder.workdir = reader.read_workdir(&settings);
     reader.check_setup(&settings);
@@ -163,12 +182,22 @@ pub(super) fn read<'t>(
         // checkpoint.
         builder.checkpoint_interval.take_if(|_| builder.checkpoint.is_none());
     }
-    let axes = reader.axes.drain(..).map(|axis| axis.values).collect();
-    builder.job.values = JobValues::Array(TaskArray { axes, is_linked, selected_position: None });
+    let inlined_files = files.iter().filter(|query| query.kind != FileQueryKind::Glob);
+    let inlined_files =
+        inlined_files.map(|query| InlinedFile { path: path_from_bytes(&query.path).into(), key: "array" }).collect();
+    builder.job.axis_files = files;
+    builder.job.values = match array {
+        Some(array) => JobValues::Array(array),
+        // The columns are complete only once all jobs that join this one are read.
+        None => {
+            JobValues::Deferred(DeferredArray { definition, columns: Vec::new(), variables: file.variables.names() })
+        }
+    };
     let mut entry = reader.build(builder, spans, initial_error_count);
-    entry.inlined_files = std::mem::take(&mut axis_loader.inlined_files);
+    entry.inlined_files = inlined_files;
+    entry.is_valid &= !has_errors;
     if entry.is_valid
-        && let Err(error) = run::inline_param_files(&mut entry, anchor)
+        && let Err(error) = run::inline_param_files(&mut entry, file.anchor)
     {
         errors.add(entry.spans.value_span("params"), error.to_string(), "");
         entry.is_valid = false;
@@ -181,17 +210,6 @@ fn parse_rerun(text: &str) -> Result<RerunPolicy, ValueError> {
         "anytime" => Ok(RerunPolicy::Anytime),
         "lost" => Ok(RerunPolicy::Lost),
         _ => Err(ValueError::new("unknown mode", "expected \"anytime\" or \"lost\"")),
-    }
-}
-
-fn read_array_axes(section: &mut SectionReader<'_, '_>, anchor: Anchor<'_>, axis_loader: &mut AxisLoader) -> Vec<Axis> {
-    let Some(value) = section.value("array") else { return Vec::new() };
-    match value.get_ref().as_table() {
-        Some(table) => axis::read_axes(table, anchor, axis_loader, section.errors()),
-        None => {
-            section.reject_value("array", "array must be a table", "for example array = { n = { range = [1, 9] } }");
-            Vec::new()
-        }
     }
 }
 
@@ -237,7 +255,14 @@ impl JobReader<'_, '_, '_> {
             }
             is_valid = false;
         }
-        JobEntry { job, spans, is_valid, inlined_files: Vec::new() }
+        JobEntry {
+            job,
+            spans,
+            is_valid,
+            inlined_files: Vec::new(),
+            columns: self.scope.columns,
+            preview: OnceCell::new(),
+        }
     }
 
     pub(super) fn collect_spans(&self, schema: &SectionSchema) -> JobSpans {
@@ -251,29 +276,19 @@ impl JobReader<'_, '_, '_> {
             value_spans: present_keys.map(|key| (*key, self.section.value_span(key))).collect(),
             inputs: item_spans("inputs"),
             outputs: item_spans("outputs"),
-            // Filled in by the caller, from the result of `read_dependencies`.
+            // Filled in by the caller, from the result of `take_dependencies`.
             dependencies: Vec::new(),
-        }
-    }
-
-    /// Reports an error unless all axes have the same length, which `link = true` requires in order to zip them.
-    fn check_linked_lengths(&mut self) {
-        let length_descriptions: Vec<String> =
-            self.axes.iter().map(|axis| format!("{} has {}", axis.name, axis.values.count())).collect();
-        if self.axes.windows(2).any(|pair| pair[0].values.count() != pair[1].values.count()) {
-            let message = format!("linked axes must have the same length: {}", length_descriptions.join(", "));
-            self.section.reject_value("array", message, "to run every combination of values, remove the 'link' key");
         }
     }
 
     /// Parses a string that may contain placeholders. Errors are reported at `span`.
     pub(super) fn parse_template(&mut self, text: &str, span: Range<usize>) -> Option<Template> {
-        let result = template::parse(text, &self.template_scope());
+        let result = template::parse(text, &mut self.scope);
         result.map_err(|error| self.report(span, error.problem.to_string(), error.hint)).ok()
     }
 
     /// Parses a local path template, expanding a leading `~/` to the home directory.
-    fn parse_path(&mut self, text: &str, span: Range<usize>) -> Option<Template> {
+    pub(super) fn parse_path(&mut self, text: &str, span: Range<usize>) -> Option<Template> {
         match (text.strip_prefix("~/"), self.anchor.home) {
             (Some(relative), Some(home)) => {
                 // Escape braces, so that they are not parsed as placeholders.
@@ -281,16 +296,6 @@ impl JobReader<'_, '_, '_> {
                 self.parse_template(&format!("{home}/{relative}"), span)
             }
             _ => self.parse_template(text, span),
-        }
-    }
-
-    pub(super) fn template_scope(&mut self) -> TemplateScope<'_> {
-        let is_lenient = self.section.errors().is_lenient();
-        TemplateScope {
-            axes: self.axes.iter().map(|axis| axis.name.as_str()).collect(),
-            is_lenient,
-            ports_by_service: Some(&self.job_names.service_ports),
-            current_service_ports: self.port_names.as_deref(),
         }
     }
 
@@ -330,122 +335,5 @@ impl JobReader<'_, '_, '_> {
     pub(super) fn read_outputs(&mut self) -> Vec<Template> {
         let Some(texts) = self.section.strings("outputs") else { return Vec::new() };
         texts.iter().filter_map(|text| self.parse_path(text.get_ref(), text.span())).collect()
-    }
-
-    /// Returns the index of the job or service called `name`. If there is none, reports an error at `span`.
-    fn resolve_job_name(&mut self, name: &str, span: Range<usize>) -> Option<usize> {
-        let index = self.job_names.indices.get(name).copied();
-        if index.is_none() {
-            // Searching for a similar name is slow, so skip it if there are already too many errors to show this one.
-            let will_be_shown = !self.section.errors().is_full();
-            let suggestion =
-                will_be_shown.then(|| closest_match(name, self.job_names.indices.keys().map(String::as_str))).flatten();
-            let hint = suggestion.map(|suggestion| format!("did you mean '{suggestion}'?")).unwrap_or_default();
-            self.report(span, format!("unknown job '{}'", shorten(name)), hint);
-        }
-        index
-    }
-
-    pub(super) fn read_inputs(&mut self) -> Vec<InputSpec> {
-        let Some(value) = self.section.value("inputs") else { return Vec::new() };
-        let Some(items) = value.get_ref().as_array() else {
-            let hint = array_hint(value.get_ref(), &[',']).unwrap_or_else(|| "use [\"FILE\", …]".to_owned());
-            self.section.reject_value("inputs", "inputs must be an array", hint);
-            return Vec::new();
-        };
-        items.iter().filter_map(|item| self.read_input(item)).collect()
-    }
-
-    fn read_input(&mut self, item: &Spanned<DeValue<'_>>) -> Option<InputSpec> {
-        match item.get_ref() {
-            DeValue::String(text) => self.parse_path(text, item.span()).map(InputSpec::Path),
-            DeValue::Table(_) => {
-                let mut table = SectionReader::open_value(&INPUT_SCHEMA, item, self.section.errors())?;
-                let from = table.string("from");
-                let to = table.string("to");
-                let job_name = table.string("job");
-                match (from, to, job_name) {
-                    (None, None, Some(job_name)) if self.job_names.service_ports.contains_key(&job_name) => {
-                        let hint =
-                            "its outputs are downloaded when it stops, and it stops only after this job finishes";
-                        self.report(item.span(), format!("service '{job_name}' cannot be an input"), hint);
-                        None
-                    }
-                    (None, None, Some(job_name)) => self
-                        .resolve_job_name(&job_name, item.span())
-                        .map(|index| InputSpec::JobOutputs(JobId(index as u32))),
-                    (Some(from), Some(to), None) => {
-                        let from = self.parse_path(&from, item.span());
-                        let to = self.parse_template(&to, item.span());
-                        Some(InputSpec::Mapped { from: from?, to: to? })
-                    }
-                    _ => {
-                        self.report(item.span(), "an input must be a path, { from = …, to = … } or { job = … }", "");
-                        None
-                    }
-                }
-            }
-            _ => {
-                self.report(item.span(), "an input must be a path, { from = …, to = … } or { job = … }", "");
-                None
-            }
-        }
-    }
-
-    /// Returns the job's dependencies, and the span that each one comes from.
-    pub(super) fn read_dependencies(
-        &mut self,
-        run: &RunSpec,
-        env: &[EnvVar],
-    ) -> (Vec<JobDependency>, Vec<Range<usize>>) {
-        let (mut dependencies, mut spans) = self.read_after_key();
-        // A placeholder that refers to a service implies a dependency on that service.
-        for name in run.service_names().chain(env.iter().flat_map(|variable| variable.value.service_names())) {
-            let Some(job) = self.job_names.indices.get(name).map(|index| JobId(*index as u32)) else { continue };
-            if !dependencies.iter().any(|dependency| dependency.job == job) {
-                dependencies.push(JobDependency { job, is_per_task: false, allows_failure: false });
-                spans.push(self.section.span());
-            }
-        }
-        (dependencies, spans)
-    }
-
-    /// Returns the dependencies that the `after` key lists, and their spans.
-    fn read_after_key(&mut self) -> (Vec<JobDependency>, Vec<Range<usize>>) {
-        let Some(value) = self.section.value("after") else { return Default::default() };
-        let Some(items) = value.get_ref().as_array() else {
-            let hint = array_hint(value.get_ref(), &[',', ' ']).unwrap_or_else(|| "use [\"JOB\"]".to_owned());
-            self.section.reject_value("after", "after must be an array", hint);
-            return Default::default();
-        };
-        items.iter().filter_map(|item| Some((self.read_dependency(item)?, item.span()))).unzip()
-    }
-
-    fn read_dependency(&mut self, item: &Spanned<DeValue<'_>>) -> Option<JobDependency> {
-        let span = item.span();
-        let (job_name, is_per_task, allows_failure) = match item.get_ref() {
-            DeValue::String(name) => (name.to_string(), false, false),
-            _ => {
-                let mut table = SectionReader::open_value(&DEPENDENCY_SCHEMA, item, self.section.errors())?;
-                let allows_failure = table.parse_with("when", |text| {
-                    let keyword_entry = WHEN_KEYWORDS.iter().find(|(keyword, _)| *keyword == text);
-                    keyword_entry
-                        .map(|(_, allows_failure)| *allows_failure)
-                        .ok_or(ValueError::new("unknown condition", "expected \"completed\" or \"finished\""))
-                });
-                let Some(job_name) = table.string("job") else {
-                    self.report(span, "a dependency must name a job", "use { job = \"…\" }");
-                    return None;
-                };
-                (job_name, table.boolean("each").unwrap_or(false), allows_failure.unwrap_or(false))
-            }
-        };
-        if (is_per_task || allows_failure) && self.job_names.service_ports.contains_key(&job_name) {
-            let message = format!("'{job_name}' is a service, so 'each' and 'when' do not apply");
-            self.report(span, message, format!("replace this entry with \"{job_name}\""));
-            return None;
-        }
-        let job_index = self.resolve_job_name(&job_name, span)?;
-        Some(JobDependency { job: JobId(job_index as u32), is_per_task, allows_failure })
     }
 }

@@ -8,7 +8,9 @@
 //! - [`service`]: reads a `[[service]]` table.
 //! - [`settings`]: the keys that can appear both in a job and in `[defaults]`.
 //! - [`run`]: the `command`, `shell` and `kernel` keys.
-//! - [`axis`]: the axes (named lists of values) of a job's `array`.
+//! - [`mod@array`], [`axis`]: a job's `array`, and its axes (named lists of values).
+//! - [`dependencies`]: the `after` and `inputs` keys. [`joins`]: checks their `each` and `by`.
+//! - [`variables`]: the `[vars]` table.
 //! - [`split`]: the `split` key, which adds an axis over the chunks of a file.
 //! - [`template`]: placeholders such as `{axis}`.
 //! - [`names`]: the index of job and service names.
@@ -18,9 +20,12 @@
 //! - [`requests`]: detects resource requests that no host can satisfy.
 //! - [`only`]: selects a single job or task.
 
+mod array;
 mod axis;
+mod dependencies;
 mod dependency_graph;
 mod job;
+mod joins;
 mod names;
 pub mod only;
 mod output_index;
@@ -31,7 +36,9 @@ mod settings;
 mod split;
 mod template;
 mod validate;
+mod variables;
 
+use std::cell::OnceCell;
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 use std::path::{Path, PathBuf};
@@ -49,7 +56,10 @@ use toml::de::DeValue;
 
 use crate::batch::{BatchFileInfo, Job, JobValues, TaskArray};
 use crate::hosts::StaticHostInfo;
+use array::Columns;
 use axis::AxisLoader;
+use job::FileScope;
+use variables::Variables;
 
 /// Maximum number of tasks in a job, unless the user passes `--yes`.
 pub(crate) const MAX_TASKS_WITHOUT_CONFIRMATION: u64 = 10_000_000;
@@ -65,6 +75,7 @@ pub struct BatchFile {
     pub base_dir: PathBuf,
     /// The jobs in topological order, which is the order in which they can be submitted.
     pub entries: Vec<JobEntry>,
+    pub warnings: Vec<String>,
     /// The file's name and contents, retained for reporting errors that are found after parsing.
     file_name: String,
     text: String,
@@ -77,7 +88,7 @@ impl BatchFile {
     pub fn info(&self, path: &Path, display_path: &Path) -> BatchFileInfo {
         let content_hash = BlobId::of(&self.text);
         let path = std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
-        BatchFileInfo { path, display_path: display_path.to_owned(), content_hash }
+        BatchFileInfo { path, display_path: display_path.to_owned(), content_hash, arguments: Vec::new() }
     }
 
     /// Returns `self` if `errors` is empty. Otherwise, returns a report of all errors, with excerpts from the file.
@@ -96,6 +107,9 @@ pub struct JobEntry {
     /// Whether this entry's table was read without errors. Errors that involve other jobs do not affect this flag.
     is_valid: bool,
     inlined_files: Vec<InlinedFile>,
+    columns: Columns,
+    /// The preview of a deferred array.
+    preview: OnceCell<TaskArray>,
 }
 
 /// A file whose contents became part of a job when the batch file was read.
@@ -127,10 +141,13 @@ impl JobSpans {
 }
 
 impl JobEntry {
-    /// Returns the job's task array, which defines the values of each task.
+    /// Returns the job's task array, which defines the values of each task. For a deferred array, this is a preview.
     pub fn array(&self) -> &TaskArray {
-        let JobValues::Array(array) = &self.job.values else { unreachable!("every job in a batch file has an array") };
-        array
+        match &self.job.values {
+            JobValues::Array(array) => array,
+            JobValues::Deferred(deferred) => self.preview.get_or_init(|| deferred.preview()),
+            _ => unreachable!("every job in a batch file has an array"),
+        }
     }
 
     /// Returns the values and the 1-based number of the task at `index`.
@@ -144,10 +161,12 @@ const MOVE_TO_DEFAULTS_HINT: &str = "move this key under [defaults] to apply it 
 
 const ROOT_SCHEMA: SectionSchema = SectionSchema {
     name: "a batch file",
-    keys: &["name", "base", "defaults", "job", "service"],
+    keys: &["name", "base", "vars", "defaults", "job", "service"],
     aliases: &[],
     suggestions: &[
         ("jobs", "job"),
+        ("variables", "vars"),
+        ("params", "vars"),
         ("default", "defaults"),
         ("task", "job"),
         ("tasks", "job"),
@@ -178,6 +197,8 @@ pub struct BatchFileContext {
     pub legacy_file: Option<LegacyBatchFile>,
     /// The user's home directory, for expanding `~/`.
     pub home: Option<PathBuf>,
+    /// The names and values of the variables that the user has set.
+    pub variables: Vec<(String, String)>,
 }
 
 impl BatchFileContext {
@@ -217,6 +238,9 @@ pub fn parse(path: &Path, file_name: &str, text: &str, context: &BatchFileContex
     let document = parse_document_with_limit(text, file_name, MAX_FILE_BYTES)?;
     // A legacy batch must remain resumable, so skip the checks that were added after it started.
     let mut errors = if context.legacy_file.is_some() { ErrorCollector::lenient() } else { ErrorCollector::default() };
+    let variables = Variables::read(document.get_ref(), &context.variables, &mut errors);
+    let mut document = document;
+    variables.substitute(document.get_mut(), &mut errors);
     let mut root_section = SectionReader::open(&ROOT_SCHEMA, &document, &mut errors);
     let file_stem = || path.file_stem().map(|stem| stem.to_string_lossy().into_owned()).unwrap_or_default();
     let name = root_section.string("name").unwrap_or_else(file_stem);
@@ -243,18 +267,21 @@ pub fn parse(path: &Path, file_name: &str, text: &str, context: &BatchFileContex
     let defaults = defaults
         .and_then(|defaults| settings::InheritableSettings::read_defaults(defaults, &mut errors))
         .unwrap_or_default();
-    let mut axis_loader = AxisLoader::new(context.legacy_file.as_ref());
     let anchor = Anchor { base_dir: &base_dir, home };
+    let mut axis_loader = AxisLoader::new(anchor, &job_names, context.legacy_file.as_ref());
+    let arrays = array::read_all(&jobs, services.len(), &mut axis_loader, &variables.names(), &mut errors);
+    let scope = FileScope { job_names: &job_names, defaults: &defaults, variables: &variables, anchor };
     let services: Option<Vec<JobEntry>> =
-        services.iter().map(|service| service::read(service, &job_names, &defaults, anchor, &mut errors)).collect();
-    let read_job = |job| job::read(job, &job_names, &defaults, anchor, &mut axis_loader, &mut errors);
-    let jobs: Option<Vec<JobEntry>> = jobs.iter().copied().map(read_job).collect();
+        services.iter().map(|service| service::read(service, scope, &mut errors)).collect();
+    let jobs: Option<Vec<JobEntry>> =
+        jobs.iter().zip(arrays).map(|(job, array)| job::read(job, array, scope, &mut errors)).collect();
     let entries = services.zip(jobs).map(|(services, jobs)| services.into_iter().chain(jobs).collect());
     // An entry is missing if its TOML value is not a table. That would shift the indices by which jobs refer to each
     // other, so the cross-job checks are then skipped.
     let entries =
         entries.map_or_else(Vec::new, |entries| validate::validate_and_sort(entries, anchor, context, &mut errors));
-    BatchFile { name, base_dir, entries, file_name: file_name.to_owned(), text: text.to_owned() }.into_result(errors)
+    BatchFile { name, base_dir, entries, warnings: Vec::new(), file_name: file_name.to_owned(), text: text.to_owned() }
+        .into_result(errors)
 }
 
 /// Returns the elements of an array of tables such as `[[job]]`, or `None` if the key is absent.

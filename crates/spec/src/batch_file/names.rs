@@ -3,12 +3,22 @@
 use std::collections::{BTreeMap, btree_map};
 use std::ops::Range;
 
+use titan_config::suggest::closest_match;
 use titan_config::text::shorten;
 use titan_config::toml_file::{ErrorCollector, SpannedError};
+use titan_proto::id::JobId;
 use toml::Spanned;
 use toml::de::DeValue;
 
 use super::service::peek_port_names;
+
+pub(super) const PLACEHOLDER_NAME_HINT: &str = "use lowercase letters, digits and '_', starting with a letter";
+
+/// Returns `true` if `name` is valid for an axis or a variable.
+pub(super) fn is_placeholder_name(name: &str) -> bool {
+    name.starts_with(|c: char| c.is_ascii_lowercase())
+        && name.bytes().all(|b| b.is_ascii_lowercase() || b.is_ascii_digit() || b == b'_')
+}
 
 /// The names of all jobs and services, collected up front so that references between them can be resolved in any order.
 #[derive(Debug, Default)]
@@ -20,6 +30,19 @@ pub(super) struct JobNameIndex {
 }
 
 impl JobNameIndex {
+    /// Returns the job or service called `name`. If there is none, reports an error at `span`.
+    pub(super) fn resolve(&self, name: &str, span: Range<usize>, errors: &mut ErrorCollector) -> Option<JobId> {
+        let index = self.indices.get(name);
+        if index.is_none() {
+            // Searching for a similar name is slow, so skip it if there are already too many errors to show this one.
+            let suggestion =
+                (!errors.is_full()).then(|| closest_match(name, self.indices.keys().map(String::as_str))).flatten();
+            let hint = suggestion.map(|suggestion| format!("did you mean '{suggestion}'?")).unwrap_or_default();
+            errors.add(span, format!("unknown job '{}'", shorten(name)), hint);
+        }
+        index.map(|index| JobId(*index as u32))
+    }
+
     /// Returns `false` if the file defines only services.
     pub(super) fn has_jobs(&self) -> bool {
         self.indices.len() > self.service_ports.len()

@@ -1,15 +1,20 @@
 //! `--only`: reduces a batch file to one job or task.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use titan_config::Diagnostic;
-use titan_config::text::printable;
-use titan_proto::id::JobId;
+use titan_config::templates::Template;
+use titan_config::text::{pluralize, printable};
+use titan_manager::journal::JournaledRows;
+use titan_proto::id::{JobId, TaskId};
 
 use super::{BatchFile, JobEntry};
-use crate::batch::job::task_order;
-use crate::batch::{InputSpec, JobValues};
-use crate::order::DependencyScope;
+use crate::batch::deferred::RowsError;
+use crate::batch::join::JoinError;
+use crate::batch::{InputSpec, JobValues, TaskArray};
+use crate::glob::LocalFiles;
+use crate::order::{DependencyScope, TaskOrder};
 
 #[derive(Debug, thiserror::Error)]
 pub enum SelectError {
@@ -18,12 +23,17 @@ pub enum SelectError {
     /// `task` is the task number as the user typed it, and `count` is the job's number of tasks.
     #[error("--only: job '{job}' has no task {task}")]
     UnknownTask { job: String, task: String, count: u64 },
+    #[error("--only: cannot read the rows of '{job}': {source}")]
+    Rows { job: String, source: RowsError },
+    #[error("--only: {0}")]
+    Join(#[from] JoinError),
 }
 
 impl Diagnostic for SelectError {
     fn hint(&self) -> Option<String> {
         Some(match self {
             Self::UnknownJob { hint, .. } => hint.clone(),
+            Self::Rows { .. } | Self::Join(_) => "run the earlier jobs first, or use --reuse instead".to_owned(),
             Self::UnknownTask { count: 0, .. } => "the job's array is empty".to_owned(),
             Self::UnknownTask { count, .. } => format!("use a task number from 1 to {count}"),
         })
@@ -44,29 +54,7 @@ pub fn select(mut file: BatchFile, selector: &str) -> Result<BatchFile, SelectEr
         };
         return Err(SelectError::UnknownJob { job: printable(name), hint });
     };
-    // The upstream jobs will not run, so their outputs become ordinary inputs that must exist on disk.
-    let outputs_as_inputs = |upstream: &JobEntry| -> Vec<InputSpec> {
-        let task_outputs = |index: u32| {
-            let (values, task_number) = upstream.task_values_and_number(index);
-            upstream
-                .job
-                .outputs
-                .iter()
-                .map(move |output| InputSpec::Path(output.expand_to_literal(&values, task_number)))
-        };
-        (0..upstream.array().count() as u32).flat_map(task_outputs).collect()
-    };
-    let job = &file.entries[job_index].job;
-    // Only whole jobs matter here, so the number of tasks per group is irrelevant and set to 1.
-    let order = task_order(file.entries.iter().map(|entry| (&entry.job, 1)));
-    // The job reads the outputs of the jobs that its inputs name. With `sync = true`, it also reads the outputs of
-    // every job that it waits for as a whole.
-    let input_producers = order.ancestors(JobId(job_index as u32)).iter().filter(|(upstream, scope)| {
-        (job.sync.is_some() && **scope == DependencyScope::AllTasks)
-            || job.inputs.contains(&InputSpec::JobOutputs(**upstream))
-    });
-    let inputs_from_upstream: Vec<InputSpec> =
-        input_producers.flat_map(|(upstream, _)| outputs_as_inputs(&file.entries[upstream.0 as usize])).collect();
+    let inputs_from_upstream = upstream_outputs(&mut file, JobId(job_index as u32))?;
     let service_indices = required_services(&file.entries, job_index);
     let mut entries: Vec<Option<JobEntry>> = std::mem::take(&mut file.entries).into_iter().map(Some).collect();
     let mut take_entry = |index: usize| entries[index].take().expect("each entry is taken at most once");
@@ -81,7 +69,7 @@ pub fn select(mut file: BatchFile, selector: &str) -> Result<BatchFile, SelectEr
             array.selected_position = Some(position);
         }
     }
-    entry.job.inputs.retain(|input| !matches!(input, InputSpec::JobOutputs(_)));
+    entry.job.inputs.retain(|input| !matches!(input, InputSpec::JobOutputs(_) | InputSpec::PartnerOutputs { .. }));
     entry.job.inputs.extend(inputs_from_upstream);
     file.entries = service_indices.iter().copied().map(take_entry).chain([entry]).collect();
     // Renumber the dependencies on the remaining services, and drop all others.
@@ -93,6 +81,64 @@ pub fn select(mut file: BatchFile, selector: &str) -> Result<BatchFile, SelectEr
         });
     }
     Ok(file)
+}
+
+/// Returns the outputs that `job` gets from other jobs. Those will not run, so they become ordinary inputs.
+fn upstream_outputs(file: &mut BatchFile, job: JobId) -> Result<Vec<InputSpec>, SelectError> {
+    // Only rows matter here, so the number of tasks per row is irrelevant and set to 1.
+    let mut order = TaskOrder::new(file.entries.iter().map(|entry| (&entry.job, 1)), &JournaledRows::default());
+    let selected = &file.entries[job.0 as usize].job;
+    // With `sync = true`, the job also reads the outputs of every job that it waits for as a whole.
+    let is_entire_input = |(upstream, scope): (&JobId, &DependencyScope)| {
+        let is_synced = selected.sync.is_some() && *scope == DependencyScope::AllTasks;
+        (is_synced || selected.inputs.contains(&InputSpec::JobOutputs(*upstream))).then_some(*upstream)
+    };
+    let entire_jobs: Vec<JobId> = order.ancestors(job).iter().filter_map(is_entire_input).collect();
+    let needed_jobs: BTreeSet<JobId> = selected.input_jobs().chain(entire_jobs.iter().copied()).chain([job]).collect();
+    for needed_job in needed_jobs {
+        read_rows_from_existing_files(file, &mut order, needed_job)?;
+    }
+    let outputs_of = |task: TaskId| {
+        let entry = &file.entries[task.job.0 as usize];
+        let (values, task_number) = entry.task_values_and_number(task.index);
+        entry.job.outputs.iter().map(move |output| output.bind(&values, task_number))
+    };
+    let tasks_of =
+        |job: JobId| (0..file.entries[job.0 as usize].array().count() as u32).map(move |index| TaskId { job, index });
+    let mut inputs: Vec<InputSpec> =
+        entire_jobs.into_iter().flat_map(tasks_of).flat_map(outputs_of).map(InputSpec::Path).collect();
+    for input in &file.entries[job.0 as usize].job.inputs {
+        let InputSpec::PartnerOutputs { dependency_index } = *input else { continue };
+        let mut paths: Vec<Vec<Template>> = Vec::new();
+        let mut known_keys = BTreeMap::new();
+        let mut keys = Vec::new();
+        for (key, partners) in tasks_of(job).map(|task| order.partners(task, dependency_index)) {
+            keys.push(*known_keys.entry(key).or_insert_with(|| {
+                paths.push(order.list(&partners).flat_map(outputs_of).collect());
+                paths.len() as u32 - 1
+            }));
+        }
+        inputs.push(InputSpec::PathsByKey { keys, paths });
+    }
+    Ok(inputs)
+}
+
+/// If a job's array is deferred, reads it from the files that earlier runs have left in the base directory.
+fn read_rows_from_existing_files(file: &mut BatchFile, order: &mut TaskOrder, id: JobId) -> Result<(), SelectError> {
+    let job = &mut file.entries[id.0 as usize].job;
+    let JobValues::Deferred(deferred) = &job.values else { return Ok(()) };
+    let rows = deferred.read(&|_| Box::new(LocalFiles(&file.base_dir)), &|job| order.job_name(job).to_owned());
+    let array = TaskArray::from_rows(rows.map_err(|source| SelectError::Rows { job: job.name.clone(), source })?);
+    if !deferred.definition.is_known() {
+        file.warnings.push(format!(
+            "--only takes the {} of '{}' from the existing files, including any that an earlier run has left; --reuse \
+             takes only the current ones",
+            pluralize(array.count(), "row"),
+            job.name
+        ));
+    }
+    job.values = JobValues::Array(array.clone());
+    Ok(order.set_rows(id, Arc::new(array))?)
 }
 
 /// Returns the indices of the services that a job depends on, directly or through other services, in ascending order.

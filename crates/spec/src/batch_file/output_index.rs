@@ -16,7 +16,7 @@ use titan_proto::files::OutputPattern;
 use super::dependency_graph::DependencyGraph;
 use super::{InlinedFile, JobEntry};
 use crate::batch::InputSpec;
-use crate::glob;
+use crate::glob::{self, LocalFiles};
 use crate::paths::{DeclaredInput, DeclaredOutput, contains_slash_dot_slash, path_to_bytes, printable_path};
 
 /// Maximum number of tasks per job whose files are checked. Any further tasks are skipped.
@@ -39,8 +39,8 @@ pub(super) struct OutputIndex {
     dir_writers: HashMap<Vec<u8>, BTreeSet<usize>>,
     /// The outputs that are glob patterns, each with the index of the job that declares it.
     glob_outputs: Vec<(OutputPattern, usize)>,
-    /// Jobs with `sync = true`, which can produce files without declaring them.
-    synced_jobs: Vec<usize>,
+    /// Jobs that can produce files which the index lacks: those with `sync = true`, and those that fan out.
+    unknown_output_jobs: Vec<usize>,
     /// Whether the index contains every output. False if a job is invalid, or has too many tasks to check them all.
     is_complete: bool,
     /// The unused part of the [`MAX_COMPARISONS`] budget.
@@ -58,7 +58,9 @@ impl OutputIndex {
             last_writers: HashMap::new(),
             dir_writers: HashMap::new(),
             glob_outputs: Vec::new(),
-            synced_jobs: (0..entries.len()).filter(|job_index| entries[*job_index].job.sync.is_some()).collect(),
+            unknown_output_jobs: (0..entries.len())
+                .filter(|job_index| entries[*job_index].job.sync.is_some())
+                .collect(),
             is_complete: entries.iter().all(|entry| entry.is_valid),
             comparisons_remaining: Cell::new(MAX_COMPARISONS),
         };
@@ -96,6 +98,10 @@ impl OutputIndex {
                 "a kernel output cannot be a glob pattern".into(),
                 "specify a single file or directory",
             ));
+        }
+        if !entry.job.values.can_expand(template) {
+            self.unknown_output_jobs.push(job_index);
+            return None;
         }
         let max_tasks = if is_glob { MAX_CHECKED_GLOB_TASKS } else { MAX_CHECKED_TASKS };
         let count = entry.array().count();
@@ -175,7 +181,12 @@ impl OutputIndex {
                     "'{}' is read when the batch starts, before '{name}' writes it",
                     printable_path(&input.local_path)
                 );
-                return errors.add(entry.spans.value_span(key), message, format!("run '{name}' in an earlier batch"));
+                let hint = if *key == "array" {
+                    format!("add from = \"{name}\" to the axis")
+                } else {
+                    format!("run '{name}' in an earlier batch")
+                };
+                return errors.add(entry.spans.value_span(key), message, hint);
             }
         }
     }
@@ -192,11 +203,16 @@ impl OutputIndex {
         let stdin = entry.job.stdin.file();
         let stdin = stdin.map(|stdin| (InputTemplate::Stdin(stdin), entry.spans.value_span("stdin")));
         let inputs = entry.job.inputs.iter().zip(spans).filter_map(|(input, span)| match input {
-            InputSpec::JobOutputs(_) => None,
+            InputSpec::JobOutputs(_) | InputSpec::PartnerOutputs { .. } | InputSpec::PathsByKey { .. } => None,
             InputSpec::Path(path) => Some((InputTemplate::Path(path), span)),
             InputSpec::Mapped { from, to } => Some((InputTemplate::Mapped { from, to }, span)),
         });
         for (template, span) in inputs.chain(stdin) {
+            let (InputTemplate::Path(path) | InputTemplate::Mapped { from: path, .. } | InputTemplate::Stdin(path)) =
+                template;
+            if !entry.job.values.can_expand(path) {
+                continue;
+            }
             for task_index in 0..entry.array().count().min(MAX_CHECKED_TASKS) as u32 {
                 let (values, task_number) = entry.task_values_and_number(task_index);
                 let result = template.expand(&values, task_number).and_then(|input| match input {
@@ -221,7 +237,7 @@ impl OutputIndex {
     ) -> Result<(), MessageAndHint> {
         let printable_path = printable(&String::from_utf8_lossy(&input.local_path));
         let exists_locally = || match input.is_glob {
-            true => !glob::expand(base_dir, &input.local_path).is_empty(),
+            true => !glob::expand(&LocalFiles(base_dir), &input.local_path).is_ok_and(|paths| paths.is_empty()),
             false => base_dir.join(OsStr::from_bytes(&input.local_path)).exists(),
         };
         let (full_producers, partial_producers) = self.find_producers(input);
@@ -257,11 +273,11 @@ impl OutputIndex {
             // Accept the input if the index may be missing its producer, or if the input already exists. A glob is not
             // expanded until its task is ready, so it does not have to match anything yet.
             None if !self.is_complete || input.is_glob || exists_locally() => Ok(()),
-            // A dependency with `sync = true` might produce the file without declaring it.
+            // A dependency whose outputs are unknown might produce the file.
             None if self
-                .synced_jobs
+                .unknown_output_jobs
                 .iter()
-                .take(self.reserve_comparisons(self.synced_jobs.len()))
+                .take(self.reserve_comparisons(self.unknown_output_jobs.len()))
                 .any(|producer| self.graph.depends_on(job_index, *producer)) =>
             {
                 Ok(())

@@ -82,7 +82,7 @@ impl JobReader<'_, '_, '_> {
 
     /// Parses a shell script with placeholders. Errors are reported at `span`.
     pub(super) fn parse_script(&mut self, text: &str, span: Range<usize>) -> Option<ShellTemplate> {
-        let result = template::parse_shell(text, &self.template_scope());
+        let result = template::parse_shell(text, &mut self.scope);
         result.map_err(|error| self.report(span, error.problem.to_string(), error.hint)).ok()
     }
 
@@ -181,7 +181,7 @@ pub(super) fn inline_param_files(
             *template = Template::from(resolve(&[], 1)?.as_bytes());
             continue;
         }
-        let mut values_by_axis = vec![Vec::new(); array.axes.len()];
+        let mut values_by_axis = vec![Vec::new(); if array.count() > 0 { array.values(0).len() } else { 0 }];
         let mut contents_by_task = Vec::new();
         let mut total_bytes = 0;
         for index in 0..array.count() as u32 {

@@ -8,17 +8,16 @@ use titan_config::ValueError;
 use titan_config::suggest::closest_match;
 use titan_config::templates::Template;
 use titan_config::text::shorten;
-use titan_config::toml_file::anchor::Anchor;
 use titan_config::toml_file::{ErrorCollector, SectionReader, SectionSchema, integer_value};
 use titan_proto::service::ServicePort;
 use toml::Spanned;
 use toml::de::DeValue;
 
 use super::JobEntry;
-use super::axis::Axis;
-use super::job::{self, JobReader};
-use super::names::JobNameIndex;
+use super::array::Columns;
+use super::job::{self, FileScope, JobReader};
 use super::settings::InheritableSettings;
+use super::template::TemplateScope;
 use crate::batch::service::{LivenessSpec, ProbeSpec, ServiceSettings};
 use crate::batch::{AxisValues, Job, JobBuilder, JobValues, RunSpec, TaskArray};
 
@@ -126,9 +125,7 @@ const STOP_SIGNALS: [(&str, i32); 8] =
 /// After any other error, the readable parts of the service are still returned, in an entry that is marked invalid.
 pub(super) fn read<'t>(
     value: &'t Spanned<DeValue<'t>>,
-    job_names: &JobNameIndex,
-    defaults: &InheritableSettings,
-    anchor: Anchor<'_>,
+    file @ FileScope { job_names, defaults, .. }: FileScope<'_>,
     errors: &mut ErrorCollector,
 ) -> Option<JobEntry> {
     let initial_error_count = errors.count();
@@ -149,9 +146,9 @@ pub(super) fn read<'t>(
         read_restart(&mut section, if job_names.has_jobs() { DEFAULT_MAX_RESTARTS } else { MAX_RESTARTS });
     let (stop_signal, stop_timeout) = read_stop(&mut section);
     let replica_numbers = AxisValues::Range { first: 1, step: 1, count: replicas.into() };
-    let axes = vec![Axis { name: REPLICA_AXIS.to_owned(), values: replica_numbers.clone() }];
-    let port_names = Some(ports.iter().map(|port| port.name.clone()).collect());
-    let mut reader = JobReader { section, job_names, anchor, axes, port_names };
+    let columns = Columns::new(&[REPLICA_AXIS]);
+    let current_service_ports = Some(ports.iter().map(|port| port.name.clone()).collect());
+    let mut reader = file.reader(section, TemplateScope { columns, current_service_ports, ..TemplateScope::default() });
     let mut spans = reader.collect_spans(&SERVICE_SCHEMA);
     let run = reader.read_run_spec().unwrap_or_default();
     let inputs = reader.read_inputs();
@@ -162,7 +159,7 @@ pub(super) fn read<'t>(
     let (readiness_probe, ready_timeout) = reader.read_readiness(&ports);
     let liveness = reader.read_liveness(&ports);
     let dependencies;
-    (dependencies, spans.dependencies) = reader.read_dependencies(&run, &env);
+    (dependencies, spans.dependencies) = reader.take_dependencies(&run, &env);
     let service = ServiceSettings {
         ports,
         min_ready,

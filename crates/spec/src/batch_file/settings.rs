@@ -37,6 +37,8 @@ const DEFAULTS_SCHEMA: SectionSchema = SectionSchema {
         "gpus",
         "checkpoint",
         "checkpoint_interval",
+        "plus",
+        "accumulate",
     ],
     aliases: &[],
     suggestions: &[
@@ -60,6 +62,7 @@ pub(super) struct InheritableSettings {
     pub(super) env: BTreeMap<String, String>,
     pub(super) workdir: Option<String>,
     pub(super) checkpoint: Option<String>,
+    pub(super) allows_plus: bool,
 }
 
 impl InheritableSettings {
@@ -73,8 +76,10 @@ impl InheritableSettings {
         self.env.extend(section.env_vars("env").unwrap_or_default());
         self.workdir = section.string("workdir").or(self.workdir);
         self.checkpoint = section.string("checkpoint").or(self.checkpoint);
+        set_if_some(&mut self.allows_plus, section.boolean("plus"));
 
         let job = &mut self.builder.job;
+        set_if_some(&mut job.accumulates, section.boolean("accumulate"));
         set_if_some(&mut job.request.cpus, section.integer("cpus", 1..=MAX_CPUS));
         set_if_some(&mut job.request.memory_bytes, section.memory("memory"));
         set_if_some(&mut job.request.resources, section.resource_counts("resources", 1..=1_000_000));

@@ -2,16 +2,17 @@
 //! stdin.
 
 use titan_config::ValueError;
-use titan_config::toml_file::{SectionReader, SectionSchema};
+use titan_config::toml_file::{ErrorCollector, SectionReader, SectionSchema};
 use titan_config::values::lines::ValueDelimiter;
 use titan_config::values::records::RecordFormat;
 use titan_config::values::split::{HeaderRule, SplitRules};
+use toml::de::DeValue;
 
-use super::axis::Axis;
 use crate::batch::AxisValues;
+use crate::batch::deferred::{ArrayDefinition, Axis, AxisSource};
 
 /// Name of the array axis that numbers the chunks, which makes `{chunk}` available as a placeholder.
-const CHUNK_AXIS: &str = "chunk";
+pub(super) const CHUNK_AXIS: &str = "chunk";
 const MAX_CHUNKS: u32 = 1_000_000;
 
 const SPLIT_SCHEMA: SectionSchema = SectionSchema {
@@ -21,30 +22,29 @@ const SPLIT_SCHEMA: SectionSchema = SectionSchema {
     suggestions: &[("count", "chunks"), ("parts", "chunks"), ("block", "chunks")],
 };
 
-/// Reads the `split` key and appends the chunk axis to `axes`. Returns the number of chunks and the rules for
+/// Reads the `split` key and appends the chunk axis to `array`. Returns the number of chunks and the rules for
 /// splitting.
-pub(super) fn read(job_section: &mut SectionReader<'_, '_>, axes: &mut Vec<Axis>) -> Option<(u64, SplitRules)> {
-    let value = job_section.value("split")?;
-    if !job_section.has_key("stdin") {
-        job_section.reject_value("split", "split needs a file to divide", "add stdin = \"FILE\"");
+pub(super) fn read(
+    job: &DeValue<'_>,
+    array: &mut ArrayDefinition,
+    errors: &mut ErrorCollector,
+) -> Option<(u64, SplitRules)> {
+    let value = job.get("split")?;
+    if job.get("stdin").is_none() {
+        errors.add(value.span(), "split needs a file to divide", "add stdin = \"FILE\"");
     }
-    if axes.iter().any(|axis| axis.name == CHUNK_AXIS) {
-        job_section.reject_value(
-            "split",
-            "split defines the axis 'chunk', which the array has too",
-            "rename the array's axis",
-        );
+    if array.axis_of(CHUNK_AXIS).is_some() {
+        errors.add(value.span(), "split defines the axis 'chunk', which the array has too", "rename the array's axis");
     }
-    let mut split_section = SectionReader::open_value(&SPLIT_SCHEMA, value, job_section.errors())?;
+    let mut split_section = SectionReader::open_value(&SPLIT_SCHEMA, value, errors)?;
     if !split_section.has_key("chunks") {
         let span = split_section.span();
         split_section.errors().add(span, "split has no number of chunks", "for example split = { chunks = 8 }");
     }
     let chunk_count = split_section.integer("chunks", 1..=MAX_CHUNKS).unwrap_or(1).into();
-    axes.push(Axis {
-        name: CHUNK_AXIS.to_owned(),
-        values: AxisValues::Range { first: 1, step: 1, count: chunk_count },
-    });
+    array
+        .axes
+        .push(Axis::new(CHUNK_AXIS, AxisSource::Known(AxisValues::Range { first: 1, step: 1, count: chunk_count })));
 
     let is_csv = split_section.boolean("csv").unwrap_or(false);
     let mut read_delimiter = |key| {

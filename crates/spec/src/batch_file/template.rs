@@ -2,6 +2,8 @@
 //!
 //! - `{axis}` is the task's value on an axis, which is a named list of values in the job's `array`. `{axis:04}` pads
 //!   the value with zeros, and `{axis.}`, `{axis/}`, `{axis//}` and `{axis/.}` select parts of a path.
+//! - The columns of a table and the file's variables are written like axes.
+//! - With `plus = true`, the edits of `titan map --plus` can follow a name, and `{##}` is the number of tasks.
 //! - `{#}` is the task number.
 //! - `{service.NAME}` refers to a service. A service can also use `{port.NAME}` and `{address}`.
 //! - `{{` and `}}` are escaped braces.
@@ -12,22 +14,32 @@ use std::collections::BTreeMap;
 
 use titan_config::ValueError;
 use titan_config::suggest::closest_match;
+use titan_config::templates::edit::ValueEdit;
 use titan_config::templates::{PathPart, Placeholder, ShellTemplate, Template, ValueSelector};
 use titan_config::text::shorten;
 use titan_config::toml_file::check_no_nul;
+use titan_config::values::named_table::placeholder_name;
+
+use super::array::Columns;
+use super::names::is_placeholder_name;
+use super::variables::Variables;
 
 /// The names that placeholders can refer to.
 #[derive(Debug, Clone, Default)]
 pub(super) struct TemplateScope<'n> {
-    /// The names of the job's axes.
-    pub(super) axes: Vec<&'n str>,
+    pub(super) columns: Columns,
+    pub(super) variables: Option<&'n Variables>,
+    /// Whether the placeholders of `--plus` are enabled.
+    pub(super) allows_plus: bool,
+    /// The number of the job's tasks, if it is known when the batch starts.
+    pub(super) task_count: Option<u64>,
     /// Whether a malformed placeholder is kept as literal text instead of being rejected. Set when resuming a batch
     /// that an older version accepted.
     pub(super) is_lenient: bool,
     /// The port names of each service in the file, by service name.
     pub(super) ports_by_service: Option<&'n BTreeMap<String, Vec<String>>>,
     /// The port names of the service that is being parsed. `None` when parsing a job.
-    pub(super) current_service_ports: Option<&'n [String]>,
+    pub(super) current_service_ports: Option<Vec<String>>,
 }
 
 /// Maximum width to which a value can be zero-padded.
@@ -39,8 +51,12 @@ pub(super) type TemplateError = ValueError<TemplateErrorKind>;
 pub(super) enum TemplateErrorKind {
     #[error(transparent)]
     Nul(ValueError),
-    #[error("'{{{0}}}' is not an axis of this job")]
-    UnknownAxis(String),
+    #[error("'{{{text}}}' is not an axis of this job{headers}")]
+    UnknownAxis { text: String, headers: String },
+    #[error("invalid regular expression in placeholder: {0}")]
+    InvalidRegex(String),
+    #[error("{{##}} needs the number of tasks, which is not known when the batch starts")]
+    UnknownTaskCount,
     #[error("unknown {subject} '{name}'")]
     Unknown { subject: &'static str, name: String },
     #[error("only services have ports")]
@@ -50,7 +66,7 @@ pub(super) enum TemplateErrorKind {
     Unquotable { number: usize },
 }
 
-pub(super) fn parse(text: &str, scope: &TemplateScope<'_>) -> Result<Template, TemplateError> {
+pub(super) fn parse(text: &str, scope: &mut TemplateScope<'_>) -> Result<Template, TemplateError> {
     check_no_nul(text).map_err(TemplateErrorKind::Nul)?;
     let mut template = Template::default();
     let mut rest = text;
@@ -82,7 +98,7 @@ pub(super) fn parse(text: &str, scope: &TemplateScope<'_>) -> Result<Template, T
 
 /// Parses a shell script. Each value is quoted to suit its context in the script, and a placeholder that cannot be
 /// quoted safely is an error.
-pub(super) fn parse_shell(text: &str, scope: &TemplateScope<'_>) -> Result<ShellTemplate, TemplateError> {
+pub(super) fn parse_shell(text: &str, scope: &mut TemplateScope<'_>) -> Result<ShellTemplate, TemplateError> {
     ShellTemplate::new(parse(text, scope)?).map_err(|error| {
         TemplateError::new(
             TemplateErrorKind::Unquotable { number: error.index + 1 },
@@ -109,7 +125,7 @@ fn braced_len(text: &str) -> usize {
 
 /// Parses the placeholder at the start of `text`, and returns it with its length. Returns `None` if the brace is
 /// literal text.
-fn parse_placeholder(text: &str, scope: &TemplateScope<'_>) -> Result<Option<(Placeholder, usize)>, TemplateError> {
+fn parse_placeholder(text: &str, scope: &mut TemplateScope<'_>) -> Result<Option<(Placeholder, usize)>, TemplateError> {
     let Some((placeholder_text, _)) = text.strip_prefix('{').and_then(|rest| rest.split_once('}')) else {
         return Ok(None);
     };
@@ -120,27 +136,85 @@ fn parse_placeholder(text: &str, scope: &TemplateScope<'_>) -> Result<Option<(Pl
     if let Some(placeholder) = parse_service_placeholder(placeholder_text, scope)? {
         return Ok(Some((placeholder, length)));
     }
-    let name_end = placeholder_text.find(|c: char| !(c.is_ascii_lowercase() || c.is_ascii_digit() || c == '_'));
-    let (name, modifier) = placeholder_text.split_at(name_end.unwrap_or(placeholder_text.len()));
-    let is_valid_name = name.starts_with(|c: char| c.is_ascii_lowercase());
-    let unknown_axis_error = |suggestion: Option<String>| {
+    if placeholder_text == "##" && scope.allows_plus {
+        return Ok(Some((
+            Placeholder::TaskCount(scope.task_count.ok_or(TemplateErrorKind::UnknownTaskCount)?),
+            length,
+        )));
+    }
+    Ok(parse_value_placeholder(placeholder_text, scope)?.map(|placeholder| (placeholder, length)))
+}
+
+/// Parses the text between braces as the name of a column or a variable, followed by a modifier.
+fn parse_value_placeholder(text: &str, scope: &mut TemplateScope<'_>) -> Result<Option<Placeholder>, TemplateError> {
+    let (name, modifier) = text.split_at(text.find(|c: char| !c.is_alphanumeric() && c != '_').unwrap_or(text.len()));
+    let variable = scope.variables.and_then(|variables| variables.get(name));
+    let is_declared = variable.is_some() || scope.columns.find(name).is_some();
+    // Any name may be a column of an unread table, but `{a,b}` and `{a: 1}` are more likely another tool's syntax.
+    let may_be_column =
+        scope.columns.is_open && name.starts_with(char::is_alphabetic) && placeholder_name(name) == name;
+    let may_edit = scope.allows_plus && (is_declared || (may_be_column && !modifier.contains([',', ' '])));
+    let standard_modifier =
+        parse_modifier(modifier).filter(|_| is_declared || may_be_column || is_placeholder_name(name));
+    let edit = match standard_modifier {
+        Some((part, _)) if scope.columns.directories.iter().any(|other| other == name) => directory_edit(part),
+        Some(_) => None,
+        None => match ValueEdit::parse(modifier).filter(|_| may_edit) {
+            Some(edit) => Some(edit.map_err(|error| TemplateErrorKind::InvalidRegex(error.to_string()))?),
+            None => return scope.reject_malformed(text).map(|()| None),
+        },
+    };
+    let Some(position) = variable.map(|_| 0).or_else(|| scope.columns.find_or_require(name)) else {
+        return Err(scope.unknown_name_error(text, closest_match(name, scope.names().iter().map(String::as_str))));
+    };
+    let selector = ValueSelector::At(position);
+    let (part, width) = standard_modifier.unwrap_or((PathPart::Full, 0));
+    let placeholder =
+        edit.map_or(Placeholder::Values { selector, part, width }, |edit| Placeholder::Edited { selector, edit });
+    Ok(Some(variable.map(|value| placeholder.bind(value.as_bytes())).unwrap_or(placeholder)))
+}
+
+/// Returns the edit that selects a part of a path that ends with a slash, if the slash would change that part.
+fn directory_edit(part: PathPart) -> Option<ValueEdit> {
+    let regex = match part {
+        PathPart::Full | PathPart::Directory => return None,
+        PathPart::BaseName => "([^/]*)/+$",
+        PathPart::WithoutExtension => r"(?s)^(.*?)(?:\.[^/.]*)?/+$",
+        PathPart::BaseNameWithoutExtension => r"([^/]*?)(?:\.[^/.]*)?/+$",
+    };
+    Some(ValueEdit::Extract(regex.to_owned()))
+}
+
+impl TemplateScope<'_> {
+    fn names(&self) -> Vec<String> {
+        let columns = self.columns.names.iter().filter(|name| !name.is_empty()).cloned();
+        columns.chain(self.variables.into_iter().flat_map(Variables::names)).collect()
+    }
+
+    /// Fails if text in braces, which is not a placeholder, was probably meant as one.
+    fn reject_malformed(&self, text: &str) -> Result<(), TemplateError> {
+        let names = self.names();
+        let is_heading =
+            text.starts_with(char::is_alphabetic) && text.chars().all(|c| c.is_alphanumeric() || " _-()".contains(c));
+        let is_capitalized = text.starts_with(char::is_uppercase) && text.contains(char::is_lowercase);
+        let is_column = |name: &String| {
+            (self.columns.is_open && is_capitalized) || (!self.columns.headers.is_empty() && names.contains(name))
+        };
+        let suggestion = Some(placeholder_name(text)).filter(|name| is_heading && is_column(name));
+        match suggestion.or_else(|| suggest_placeholder(text, &names.iter().map(String::as_str).collect::<Vec<_>>())) {
+            Some(suggestion) if !self.is_lenient => Err(self.unknown_name_error(text, Some(&suggestion))),
+            _ => Ok(()),
+        }
+    }
+
+    fn unknown_name_error(&self, text: &str, suggestion: Option<&str>) -> TemplateError {
         let suggestion =
             suggestion.map(|suggestion| format!("did you mean {{{suggestion}}}? if not, ")).unwrap_or_default();
         TemplateError::new(
-            TemplateErrorKind::UnknownAxis(shorten(placeholder_text)),
-            format!("{suggestion}use {{{{{placeholder_text}}}}} for literal braces"),
+            TemplateErrorKind::UnknownAxis { text: shorten(text), headers: self.columns.headers.clone() },
+            format!("{suggestion}use {{{{{text}}}}} for literal braces"),
         )
-    };
-    let Some((part, width)) = parse_modifier(modifier).filter(|_| is_valid_name) else {
-        return match suggest_placeholder(placeholder_text, &scope.axes) {
-            Some(suggestion) if !scope.is_lenient => Err(unknown_axis_error(Some(suggestion))),
-            _ => Ok(None),
-        };
-    };
-    let Some(axis_index) = scope.axes.iter().position(|axis| *axis == name) else {
-        return Err(unknown_axis_error(closest_match(name, scope.axes.iter().copied()).map(str::to_owned)));
-    };
-    Ok(Some((Placeholder::Values { selector: ValueSelector::At(axis_index), part, width }, length)))
+    }
 }
 
 /// Parses the text between braces as a service, port or address placeholder.
@@ -156,7 +230,7 @@ fn parse_service_placeholder(
         let hint = format!("{}use {{{{{placeholder_text}}}}} for literal braces", suggestion.unwrap_or_default());
         TemplateError::new(TemplateErrorKind::Unknown { subject, name: shorten(name) }, hint)
     };
-    if let Some(ports) = scope.current_service_ports {
+    if let Some(ports) = &scope.current_service_ports {
         if placeholder_text == "address" {
             return Ok(Some(Placeholder::Address));
         }
@@ -234,13 +308,13 @@ mod tests {
     use super::*;
 
     fn scope() -> TemplateScope<'static> {
-        TemplateScope { axes: vec!["n", "wav"], ..TemplateScope::default() }
+        TemplateScope { columns: Columns::new(&["n", "wav"]), ..TemplateScope::default() }
     }
 
     /// Expands `text` for task number 5, with `n` = `7` and `wav` = `snd/a.b.wav`.
     fn expand(text: &str) -> String {
         let values = [b"7".to_vec(), b"snd/a.b.wav".to_vec()];
-        String::from_utf8(parse(text, &scope()).unwrap().expand_text(&values, 5)).unwrap()
+        String::from_utf8(parse(text, &mut scope()).unwrap().expand_text(&values, 5)).unwrap()
     }
 
     #[test]
@@ -260,18 +334,18 @@ mod tests {
 
     #[test]
     fn negative_numbers_are_padded_after_sign() {
-        let template = parse("{n:04}", &scope()).unwrap();
+        let template = parse("{n:04}", &mut scope()).unwrap();
         assert_eq!(template.expand_text(&[b"-5".to_vec(), Vec::new()], 1), b"-005");
     }
 
     #[test]
     fn unknown_axis_is_rejected_with_hint() {
-        let error = parse("{wave}", &scope()).unwrap_err().to_string();
+        let error = parse("{wave}", &mut scope()).unwrap_err().to_string();
         assert_eq!(
             error,
             "'{wave}' is not an axis of this job: did you mean {wav}? if not, use {{wave}} for literal braces"
         );
-        let error = parse("{frame:04}", &scope()).unwrap_err().to_string();
+        let error = parse("{frame:04}", &mut scope()).unwrap_err().to_string();
         assert_eq!(error, "'{frame:04}' is not an axis of this job: use {{frame:04}} for literal braces");
     }
 
@@ -286,33 +360,33 @@ mod tests {
             ("{n:4}", "{n:04}"),
             ("{n:03d}", "{n:03}"),
         ] {
-            let error = parse(text, &scope()).unwrap_err().to_string();
+            let error = parse(text, &mut scope()).unwrap_err().to_string();
             assert!(
                 error.contains(&format!("did you mean {suggestion}? if not, use {{{text}}} for literal braces")),
                 "{error}"
             );
-            assert!(parse(suggestion, &scope()).is_ok() && parse(&format!("{{{text}}}"), &scope()).is_ok());
-            let lenient_scope = TemplateScope { is_lenient: true, ..scope() };
-            assert_eq!(parse(text, &lenient_scope).unwrap().expand_text(&[], 1), text.as_bytes());
+            assert!(parse(suggestion, &mut scope()).is_ok() && parse(&format!("{{{text}}}"), &mut scope()).is_ok());
+            let mut lenient_scope = TemplateScope { is_lenient: true, ..scope() };
+            assert_eq!(parse(text, &mut lenient_scope).unwrap().expand_text(&[], 1), text.as_bytes());
         }
     }
 
     #[test]
     fn shell_values_are_quoted_for_their_context() {
-        let script = parse_shell("echo {n} \"{wav}\" '{wav}' ${{x}}", &scope()).unwrap();
+        let script = parse_shell("echo {n} \"{wav}\" '{wav}' ${{x}}", &mut scope()).unwrap();
         let values = [b"it's".to_vec(), b"a b".to_vec()];
         assert_eq!(script.expand(&values, 1).text, br#"echo 'it'\''s' ""'a b'"" 'a b' ${x}"#);
-        assert!(parse_shell("echo `echo {n}`", &scope()).unwrap_err().to_string().contains("inside backticks"));
+        assert!(parse_shell("echo `echo {n}`", &mut scope()).unwrap_err().to_string().contains("inside backticks"));
     }
 
     proptest! {
         #[test]
         fn arbitrary_text_does_not_panic(text in "[ -~{}$#:0-9nwav./]{0,40}") {
             let values = [b"1".to_vec(), b"a/b.c".to_vec()];
-            if let Ok(template) = parse(&text, &scope()) {
+            if let Ok(template) = parse(&text, &mut scope()) {
                 template.expand_text(&values, 1);
             }
-            if let Ok(template) = parse_shell(&text, &scope()) {
+            if let Ok(template) = parse_shell(&text, &mut scope()) {
                 template.expand(&values, 1);
             }
         }

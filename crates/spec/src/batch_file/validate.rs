@@ -13,8 +13,8 @@ use titan_manager::JobDependency;
 use titan_proto::id::JobId;
 
 use super::output_index::OutputIndex;
-use super::{BatchFileContext, JobEntry, MAX_TASKS_WITHOUT_CONFIRMATION, requests};
-use crate::batch::{InputSpec, RunSpec, Workdir};
+use super::{BatchFileContext, JobEntry, MAX_TASKS_WITHOUT_CONFIRMATION, joins, requests};
+use crate::batch::{InputSpec, JobValues, RunSpec, Workdir};
 use crate::paths::DeclaredOutput;
 
 /// Maximum number of tasks in a job, even with `--yes`. Task indices are 32-bit.
@@ -31,15 +31,20 @@ pub(super) fn validate_and_sort(
 ) -> Vec<JobEntry> {
     let base_dir = anchor.base_dir;
     entries.iter_mut().for_each(add_implied_dependencies);
+    joins::resolve_columns(&mut entries, errors);
+    let order = topological_order(&entries, errors);
+    for job_index in order.clone().unwrap_or_else(|| (0..entries.len()).collect()) {
+        joins::check_or_defer(&mut entries, job_index, errors);
+    }
     let has_remote_hosts = context.hosts.iter().any(|host| !host.is_local);
     // `legacy_file` is set only when resuming a batch that Titan 0.1.0 started, which requires parsing its saved batch
     // file again. Skip the file checks then: an input may have been deleted after the tasks that needed it have run.
     let is_new_batch = context.legacy_file.is_none();
-    for (job_index, entry) in entries.iter().enumerate() {
+    for entry in &entries {
         requests::check_satisfiable(entry, &context.hosts, errors);
         // The remaining checks would be unreliable for a job that was only partly read.
         if entry.is_valid {
-            check_task_and_output_counts(&entries, job_index, context.allows_large_jobs, errors);
+            check_task_and_output_counts(entry, context.allows_large_jobs, errors);
             if is_new_batch && (has_remote_hosts || uses_scratch_dir(entry)) {
                 check_program_is_input(entry, base_dir, errors);
             }
@@ -48,7 +53,6 @@ pub(super) fn validate_and_sort(
             }
         }
     }
-    let order = topological_order(&entries, errors);
     let output_index = OutputIndex::build(&entries, order.as_deref(), errors);
     for job_index in (0..entries.len()).filter(|_| is_new_batch) {
         output_index.check_inlined_files(&entries, job_index, errors);
@@ -96,7 +100,7 @@ fn check_program_is_input(entry: &JobEntry, base_dir: &Path, errors: &mut ErrorC
     let is_local_file =
         program.contains(&b'/') && program[0] != b'/' && base_dir.join(OsStr::from_bytes(&program)).is_file();
     let provides_program = |input: &InputSpec| match input {
-        InputSpec::JobOutputs(_) => true,
+        InputSpec::JobOutputs(_) | InputSpec::PartnerOutputs { .. } | InputSpec::PathsByKey { .. } => true,
         InputSpec::Mapped { to, .. } => to.expand_text(&values, task_number) == task_path,
         // Only the output type can test whether its pattern covers a path, so parse the input as an output. Inputs and
         // outputs have the same pattern syntax.
@@ -123,22 +127,16 @@ fn add_implied_dependencies(JobEntry { job, spans, .. }: &mut JobEntry) {
         if let InputSpec::JobOutputs(producer) = *input
             && whole_job_dependencies.insert(producer)
         {
-            job.dependencies.push(JobDependency { job: producer, is_per_task: false, allows_failure: false });
+            job.dependencies.push(JobDependency::on_entire_job(producer));
             spans.dependencies.push(spans.inputs.get(input_index).cloned().unwrap_or_default());
         }
     }
 }
 
-/// Checks the job's task count against the limits, and against the task counts of its per-task dependencies.
+/// Checks the job's task count against the limits.
 ///
 /// Also checks that a kernel job has exactly one output.
-fn check_task_and_output_counts(
-    entries: &[JobEntry],
-    job_index: usize,
-    allows_large_jobs: bool,
-    errors: &mut ErrorCollector,
-) {
-    let entry = &entries[job_index];
+fn check_task_and_output_counts(entry: &JobEntry, allows_large_jobs: bool, errors: &mut ErrorCollector) {
     let count = entry.array().count();
     let name = &entry.job.name;
     let spans = &entry.spans;
@@ -152,16 +150,6 @@ fn check_task_and_output_counts(
         );
     } else if count > MAX_TASKS_WITHOUT_CONFIRMATION && !allows_large_jobs {
         errors.add(spans.value_span("name"), format!("'{name}' has {count} tasks"), "pass --yes to confirm");
-    }
-    for (dependency, span) in
-        entry.job.dependencies.iter().zip(&spans.dependencies).filter(|(dependency, _)| dependency.is_per_task)
-    {
-        let upstream = &entries[dependency.job.0 as usize];
-        if upstream.is_valid && upstream.array().count() != count {
-            let message =
-                format!("'{}' has {} tasks and '{name}' has {count}", upstream.job.name, upstream.array().count());
-            errors.add(span.clone(), message, "each = true requires both jobs to have the same number of tasks");
-        }
     }
     if let RunSpec::KernelPerTask { kernel, .. } = &entry.job.run {
         let span = spans.value_span("kernel");
@@ -256,6 +244,9 @@ fn reorder(entries: Vec<JobEntry>, order: &[usize]) -> Vec<JobEntry> {
     let mut sorted_entries: Vec<JobEntry> = order.iter().filter_map(|job_index| entries[*job_index].take()).collect();
     for JobEntry { job, .. } in &mut sorted_entries {
         job.dependencies.iter_mut().for_each(|dependency| dependency.job = new_ids[dependency.job.0 as usize]);
+        if let JobValues::Deferred(deferred) = &mut job.values {
+            deferred.definition.renumber_jobs(&new_ids);
+        }
         for input in &mut job.inputs {
             if let InputSpec::JobOutputs(producer) = input {
                 *producer = new_ids[producer.0 as usize];

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use titan_manager::HostId;
-use titan_manager::journal::{CommittedFile, OutputNote, TaskIdentity};
+use titan_manager::journal::{CommittedFile, OutputNote, TaskFingerprint, TaskIdentity};
 use titan_proto::id::{AttemptId, TaskId};
 use titan_proto::message::RetainedFiles;
 
@@ -17,6 +17,8 @@ pub(super) struct TaskOutputs {
 #[derive(Debug, Default)]
 pub(super) struct FileTable {
     pub(super) identities: BTreeMap<TaskId, TaskIdentity>,
+    /// Each task's fingerprint, and when its result was made if it was reused.
+    pub(super) fingerprints: BTreeMap<TaskId, (TaskFingerprint, Option<u64>)>,
     pub(super) outputs: BTreeMap<TaskId, TaskOutputs>,
     /// The reports of retained files, at most one per attempt.
     pub(super) retained: Vec<(HostId, RetainedFiles)>,

@@ -31,7 +31,7 @@ use std::path::Path;
 
 use titan_config::Error;
 use titan_manager::journal::recovered::ManagerExit;
-use titan_manager::journal::{JobDisplayInfo, JournalEntry, TimelineEvent};
+use titan_manager::journal::{JobDisplayInfo, JournalEntry, JournaledRows, TimelineEvent};
 use titan_manager::{ControlCommand, HostId, ManagerRecord, SavedState};
 use titan_proto::id::{AttemptId, JobId, TaskId};
 use titan_proto::message::RetainedFiles;
@@ -73,6 +73,8 @@ pub struct BatchHistory {
     pub annotations: TimelineAnnotations,
     /// The last time at which the batch is known to have been running.
     pub last_event_ms: u64,
+    /// The rows of the jobs that have fanned out.
+    pub rows: JournaledRows,
     tasks: TaskTable,
     attempts: AttemptLog,
     files: FileTable,
@@ -123,6 +125,15 @@ impl BatchHistory {
             JournalEntry::Timeline { event, at_ms } => self.apply_timeline_event(event, at_ms),
             JournalEntry::ValuesRead { task, values } => self.tasks.set_values(task, &values),
             JournalEntry::TaskIdentified { task, identity } => drop(self.files.identities.insert(task, identity)),
+            JournalEntry::TaskFingerprinted { task, fingerprint, ran_at_ms } => {
+                self.files.fingerprints.insert(task, (fingerprint, ran_at_ms));
+            }
+            JournalEntry::RowsRead(chunk) => {
+                let job = chunk.job;
+                if let Some(rows) = self.rows.add(chunk) {
+                    self.tasks.set_final_count(job, rows.len() as u32);
+                }
+            }
             JournalEntry::FilesCommitted { task, files } => self.files.add_committed(task, files),
             JournalEntry::Output(note) => self.files.add_note(note),
             JournalEntry::Reopened { task } => self.reopen(task),
@@ -138,6 +149,7 @@ impl BatchHistory {
 
     fn apply_record(&mut self, record: ManagerRecord, at_ms: u64) {
         match record {
+            ManagerRecord::JobGrown { job, .. } if self.rows.get(job).is_some() => return,
             // A download writes these records too, so their times do not show that a manager was running.
             ManagerRecord::JobGrown { job, task_count } => return self.tasks.grow(job, task_count),
             ManagerRecord::JobClosed { job } => return self.tasks.close(job),

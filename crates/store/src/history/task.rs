@@ -4,7 +4,7 @@ use std::borrow::Cow;
 
 use titan_config::text::push_printable_str;
 use titan_manager::TaskLifecycle;
-use titan_manager::journal::{CommittedFile, OutputNote, TaskIdentity};
+use titan_manager::journal::{CommittedFile, OutputNote, TaskFingerprint, TaskIdentity};
 use titan_proto::command::ProcessExit;
 use titan_proto::failure::FailureReason;
 use titan_proto::id::TaskId;
@@ -115,6 +115,10 @@ impl<'a> TaskView<'a> {
                 let group_size = self.history.jobs.get(self.task.job.0 as usize).map_or(1, |job| job.group_size.max(1));
                 array.values(self.task.index / group_size).into_iter().map(Cow::Owned).collect()
             }
+            Some(JobValues::Deferred(_)) => {
+                let row = self.history.rows.get(self.task.job).and_then(|rows| rows.get(self.task.index as usize));
+                row.into_iter().flatten().map(|value| Cow::Borrowed(&value[..])).collect()
+            }
             Some(JobValues::OnHost(host)) => vec![host.as_bytes().into()],
             _ => self.history.tasks.values(self.task).map(Cow::Borrowed).collect(),
         }
@@ -159,6 +163,15 @@ impl<'a> TaskView<'a> {
     /// Returns the hash by which `--reuse` recognizes the task, if the task has one.
     pub fn identity(&self) -> Option<TaskIdentity> {
         self.history.files.identities.get(&self.task).copied()
+    }
+
+    pub fn fingerprint(&self) -> Option<TaskFingerprint> {
+        Some(self.history.files.fingerprints.get(&self.task)?.0)
+    }
+
+    /// Returns when the task's result was made. For a reused task, that was in an earlier batch.
+    pub fn ran_at_ms(&self) -> Option<u64> {
+        self.history.files.fingerprints.get(&self.task).and_then(|(_, ran_at_ms)| *ran_at_ms).or(self.finished_at_ms())
     }
 
     /// Returns the position of the task's latest attempt among those of all tasks.

@@ -71,6 +71,10 @@ impl TaskTable {
         extent.task_count = extent.task_count.max(task_count);
     }
 
+    pub(super) fn set_final_count(&mut self, job: JobId, task_count: u32) {
+        *get_or_grow(&mut self.jobs, job.0) = JobExtent { task_count, is_closed: true };
+    }
+
     pub(super) fn close(&mut self, job: JobId) {
         get_or_grow(&mut self.jobs, job.0).is_closed = true;
     }

@@ -4,12 +4,13 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
 use titan_config::templates::shell;
-use titan_config::text::pluralize;
+use titan_config::text::{pluralize, printable};
+use titan_engine::run::forecast::{JobForecast, Verdict};
 use titan_engine::tasks::command::task_files;
 use titan_engine::tasks::kernel_array::KernelArray;
 use titan_engine::tasks::spec::{PreparedJob, PreparedTasks};
 use titan_spec::batch::command_line::command_line;
-use titan_spec::batch::{Batch, Job, JobValues};
+use titan_spec::batch::{Batch, Job, JobValues, TaskArray};
 
 use crate::commands::dry_run::{
     MAX_INSPECTED_TASKS, describe_rerun_policy, print_hosts, print_input_summary, print_shared_inputs, print_task,
@@ -17,12 +18,16 @@ use crate::commands::dry_run::{
 use crate::exit::{self, CliError};
 use crate::stdio::{print, print_stderr};
 
-pub(super) fn print_tasks(batch: &Batch) -> Result<u8, CliError> {
+/// `forecasts` has an element for each job with `--reuse`, and is empty otherwise.
+pub(super) fn print_tasks(batch: &Batch, forecasts: &[JobForecast]) -> Result<u8, CliError> {
     print_hosts(batch);
-    for job in &batch.jobs {
+    for (job_index, job) in batch.jobs.iter().enumerate() {
         let prepared_job = PreparedJob::new(batch, job, Path::new(""))?;
-        // The scheduler may split one user-visible task into a group of tasks. Count each group once.
-        let task_count = prepared_job.spec.task_count / prepared_job.spec.group_size.max(1);
+        let forecast = forecasts.get(job_index);
+        let array = match &job.values {
+            JobValues::Array(array) => Some(array),
+            _ => forecast.and_then(|forecast| forecast.rows.as_ref()),
+        };
         let dependency_names: Vec<&str> =
             job.dependencies.iter().map(|dependency| batch.jobs[dependency.job.0 as usize].name.as_str()).collect();
         let dependencies_suffix = if dependency_names.is_empty() {
@@ -30,21 +35,51 @@ pub(super) fn print_tasks(batch: &Batch) -> Result<u8, CliError> {
         } else {
             format!(", after {}", dependency_names.join(", "))
         };
-        let tasks_label = pluralize(u64::from(task_count), "task");
+        let tasks_label =
+            array.map_or_else(|| "tasks known at run time".to_owned(), |array| pluralize(array.count(), "task"));
         print_stderr(&format!(
             "  {}: {tasks_label}{dependencies_suffix}; {}",
             job.name,
             describe_rerun_policy(prepared_job.spec.rerun)
         ));
         print_shared_inputs(batch, job)?;
-        for index in 0..task_count {
+        let verdicts = forecast.map_or(&[][..], |forecast| &forecast.verdicts);
+        let Some(array) = array else {
+            print_verdict(batch, &job.name, verdicts.first())?;
+            print_sample_task(job)?;
+            continue;
+        };
+        for index in 0..array.count() as u32 {
+            let number = if array.axes.is_empty() { String::new() } else { format!(":{}", array.position(index) + 1) };
+            print_verdict(batch, &format!("{}{number}", job.name), verdicts.get(index as usize))?;
             match &prepared_job.tasks {
                 PreparedTasks::KernelArray(kernel_array) => print_kernel_task(kernel_array, index)?,
-                _ => print_command_task(batch, job, index)?,
+                _ => print_command_task(batch, job, array, index)?,
             }
         }
     }
     Ok(exit::SUCCESS)
+}
+
+fn print_verdict(batch: &Batch, task: &str, verdict: Option<&Verdict>) -> Result<(), CliError> {
+    let text = match verdict {
+        None => return Ok(()),
+        Some(Verdict::Reused) => "reused".to_owned(),
+        Some(Verdict::WillRun(reason)) => format!("will run: {reason}"),
+        Some(Verdict::WillFail(reason)) => format!("will fail: {}", printable(reason)),
+        Some(Verdict::DependsOn(job)) => format!("depends on {}", batch.jobs[job.0 as usize].name),
+        Some(Verdict::DependsOnVenv) => "depends on the Python environment".to_owned(),
+    };
+    print(format!("# {task}: {text}\n")).map(drop)
+}
+
+/// Prints the command of a job whose rows are unknown. It is a comment, because it cannot be run as it is.
+fn print_sample_task(job: &Job) -> Result<(), CliError> {
+    let Some(array) = job.values.preview().filter(|array| array.count() > 0) else { return Ok(()) };
+    for line in command_line(job, &array.values(0), 1).split(|byte| *byte == b'\n') {
+        print([b"#   ", line, b"\n"].concat())?;
+    }
+    Ok(())
 }
 
 /// Prints the `titan run` command that is equivalent to a kernel task.
@@ -58,8 +93,7 @@ fn print_kernel_task(kernel_array: &KernelArray, index: u32) -> Result<(), CliEr
     print([&shell::join_quoted(&args)[..], b"\n"].concat()).map(drop)
 }
 
-fn print_command_task(batch: &Batch, job: &Job, index: u32) -> Result<(), CliError> {
-    let JobValues::Array(array) = &job.values else { return Ok(()) };
+fn print_command_task(batch: &Batch, job: &Job, array: &TaskArray, index: u32) -> Result<(), CliError> {
     let values = array.values(index);
     // The sequence number is the element's position in the full array. It differs from `task_number` below only if
     // `--only` selects a single element.

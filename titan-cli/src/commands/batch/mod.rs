@@ -2,6 +2,7 @@
 
 mod dry_run;
 
+use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
@@ -14,6 +15,7 @@ use titan_spec::batch_file::BatchFileContext;
 use titan_store::{BatchStore, lock};
 
 use super::frontend;
+use super::map::checks::parse_env_vars;
 use crate::background;
 use crate::exit::{self, CliError};
 use crate::options::CommonOptions;
@@ -28,6 +30,12 @@ pub(crate) struct BatchArgs {
     pub(crate) file: PathBuf,
     #[command(flatten)]
     pub(crate) common: CommonOptions,
+    /// Set a variable that the file declares in its vars table
+    #[arg(long, value_name = "NAME=VALUE", value_parser = parse_assignment, help_heading = None)]
+    pub(crate) set: Vec<(String, String)>,
+    /// Set an environment variable for all tasks; NAME alone copies the local value
+    #[arg(long, value_name = "NAME[=VALUE]", help_heading = None)]
+    pub(crate) env: Vec<OsString>,
     /// Validate the file and report all errors without running anything
     #[arg(long, help_heading = None)]
     pub(crate) check: bool,
@@ -37,14 +45,14 @@ pub(crate) struct BatchArgs {
     /// Allow jobs with more than ten million tasks
     #[arg(long = "yes", value_name = "YES", help_heading = None)]
     pub(crate) allow_large_jobs: bool,
-    /// Reuse results from earlier runs of this file. Titan skips a task if its command, environment, input contents and
-    /// outputs are all unchanged
+    /// Reuse results from earlier runs of this file. Titan skips a task if its command, the variables and files that it
+    /// names, its inputs and its outputs are all unchanged
     #[arg(long, conflicts_with = "fresh", help_heading = None)]
     pub(crate) reuse: bool,
     /// Run every task, and do not suggest --reuse
     #[arg(long, help_heading = None)]
     pub(crate) fresh: bool,
-    /// Print each task's shell command without running it
+    /// Print each task's shell command without running it; with --reuse, also whether it would run
     #[arg(long, help_heading = "Output")]
     pub(crate) dry_run: bool,
 }
@@ -52,6 +60,7 @@ pub(crate) struct BatchArgs {
 const BATCH_EXAMPLES: &str = "\
 Examples:
   titan batch nightly.toml                   # run the jobs in dependency order
+  titan batch --set quality=30 nightly.toml  # override a variable
   titan batch --check nightly.toml           # report errors with line and column
   titan batch --dry-run nightly.toml | less  # list the tasks
   titan batch --only stamp video.toml        # rerun one job
@@ -66,6 +75,10 @@ Example batch file (see docs/reference/batch-file.md for all keys):
   shell = \"gzip -9 < {file} > {file}.gz\"
   inputs = [\"{file}\"]
   outputs = [\"{file}.gz\"]";
+
+fn parse_assignment(text: &str) -> Result<(String, String), &'static str> {
+    text.split_once('=').map(|(name, value)| (name.to_owned(), value.to_owned())).ok_or("expected NAME=VALUE")
+}
 
 pub(crate) fn run(args: &BatchArgs) -> Result<u8, CliError> {
     if (args.check || args.dry_run) && args.common.reporting.json {
@@ -82,7 +95,12 @@ pub(crate) fn run(args: &BatchArgs) -> Result<u8, CliError> {
         let (services, jobs): (Vec<&Job>, Vec<&Job>) = batch.jobs.iter().partition(|job| job.service.is_some());
         let task_count = jobs.iter().copied().map(count_tasks).sum::<Result<u64, titan_config::Error>>()?;
         let jobs_label = pluralize(jobs.len() as u64, "job");
-        let tasks_label = pluralize(task_count, "task");
+        let mut tasks_label = pluralize(task_count, "task");
+        let deferred_names: Vec<&str> =
+            jobs.iter().filter(|job| job.values.is_deferred()).map(|job| job.name.as_str()).collect();
+        if !deferred_names.is_empty() {
+            tasks_label += &format!(" and more at run time ({})", deferred_names.join(", "));
+        }
         let services_prefix = match services.len() {
             0 => String::new(),
             count => format!("{}, ", pluralize(count as u64, "service")),
@@ -95,7 +113,9 @@ pub(crate) fn run(args: &BatchArgs) -> Result<u8, CliError> {
     }
     if args.dry_run {
         titan_lifecycle::scripts::warn(&batch, &*frontend::terminal());
-        return dry_run::print_tasks(&batch);
+        let forecasts =
+            args.reuse.then(|| titan_lifecycle::forecast(&batch, &options, &*frontend::terminal())).transpose()?;
+        return dry_run::print_tasks(&batch, &forecasts.unwrap_or_default());
     }
     if args.reuse && background::handover_placement().is_some() {
         let hint = "add --managers local to manage the batch on the local machine, or remove --reuse";
@@ -161,17 +181,21 @@ pub(super) fn load_jobs(
     if batch.output.json {
         batch.output.mode.mute();
     }
-    let context = BatchFileContext { allows_large_jobs: args.allow_large_jobs, ..context };
-    Ok(batch_file::load(
-        batch,
-        &BatchFileRequest { path, display_path: &args.file, only: args.only.as_deref(), context },
-    )?)
+    let context = BatchFileContext { allows_large_jobs: args.allow_large_jobs, variables: args.set.clone(), ..context };
+    let env = parse_env_vars(&args.env)?;
+    let request = BatchFileRequest { path, display_path: &args.file, only: args.only.as_deref(), context, env };
+    let (batch, warnings) = batch_file::load(batch, &request)?;
+    for warning in warnings {
+        frontend::terminal().warn_about(&batch, &warning);
+    }
+    Ok(batch)
 }
 
 fn count_tasks(job: &Job) -> Result<u64, titan_config::Error> {
     match (&job.run, &job.values) {
         (RunSpec::KernelPerTask { .. }, _) => Ok(KernelArray::new(job)?.task_count().into()),
         (_, JobValues::Array(array)) => Ok(array.count()),
+        (_, JobValues::Deferred(_)) => Ok(0),
         _ => Ok(1),
     }
 }

@@ -137,6 +137,8 @@ impl EventDecoder<'_> {
             }
             JournalEntry::ValuesRead { .. }
             | JournalEntry::TaskIdentified { .. }
+            | JournalEntry::TaskFingerprinted { .. }
+            | JournalEntry::RowsRead(_)
             | JournalEntry::Reopened { .. }
             | JournalEntry::FilesCommitted { .. }
             | JournalEntry::TaskReported { .. }

@@ -48,7 +48,7 @@ pub(super) fn check_options(args: &MapArgs) -> Result<(), CliError> {
 }
 
 /// Parses the `--env NAME[=VALUE]` arguments. A name without a value must be set in the local environment.
-pub(super) fn parse_env_vars(args: &[OsString]) -> Result<Vec<EnvVar>, CliError> {
+pub(crate) fn parse_env_vars(args: &[OsString]) -> Result<Vec<EnvVar>, CliError> {
     args.iter().map(|arg| parse_env_var(arg)).collect()
 }
 

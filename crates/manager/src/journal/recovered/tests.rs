@@ -1,6 +1,7 @@
 //! Tests of rebuilding the state of a batch from journal entries.
 
 use super::*;
+use crate::AcceptedResult;
 use crate::journal::tests::manager_started;
 
 const TASK: TaskId = TaskId { job: JobId(0), index: 0 };

@@ -398,7 +398,7 @@ fn fenced_job_without_retries(task_count: TaskCount) -> JobSpec {
 
 /// Returns a dependency that waits until all tasks of `job` have succeeded.
 fn after_job(job: JobId) -> JobDependency {
-    JobDependency { job, is_per_task: false, allows_failure: false }
+    JobDependency::on_entire_job(job)
 }
 
 /// Returns a dependency in which each task waits until the corresponding task of `job` has succeeded.

@@ -1,8 +1,10 @@
 //! Dependencies between jobs.
 //!
 //! A job's dependencies on entire jobs are summarized in its *gate* ([`DependencyGate`]). A per-task dependency is
-//! looked up by index when the upstream task finishes, so tasks need no dependency lists. The cost of finishing a task
+//! looked up by key when the upstream task finishes, so tasks need no dependency lists. The cost of finishing a task
 //! does not grow with the number of jobs, or with a job's other dependencies.
+
+use std::collections::BTreeSet;
 
 use titan_proto::id::{JobId, TaskId};
 
@@ -25,6 +27,8 @@ pub(crate) enum DependencyGate {
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct DependentJob {
     pub(crate) job: JobId,
+    /// The index among the dependent job's dependencies.
+    pub(crate) dependency_index: usize,
     pub(crate) is_per_task: bool,
     pub(crate) allows_failure: bool,
 }
@@ -34,6 +38,8 @@ pub(crate) struct DependentJob {
 pub(crate) enum FinishEvent {
     /// A task has reached a final state.
     TaskFinished(TaskId),
+    /// The upstream tasks with this key have finished, or one of them is FAILED or CANCELLED.
+    KeyFinishedOrFailed(DependentJob, u32),
     /// A job has finished, or one of its tasks is FAILED or CANCELLED and may fail the gates of dependent jobs.
     JobFinishedOrFailed(JobId),
 }
@@ -45,6 +51,8 @@ pub(crate) enum DependencyStatus {
     Satisfied,
     /// Some upstream tasks have not finished yet.
     Pending,
+    /// The task stands for a job whose rows can now be read.
+    NeedsRows,
     /// The task can never start, for this reason.
     Unsatisfiable(String),
 }
@@ -141,18 +149,57 @@ impl JobTable {
         self[task.job].gate == DependencyGate::Open && self.per_task_status(task) == DependencyStatus::Satisfied
     }
 
-    /// Returns the tasks that a task waits for through its per-task dependencies, whether these tasks exist or not.
-    pub(crate) fn per_task_upstream(&self, task: TaskId) -> impl Iterator<Item = TaskId> {
-        let group = task.index / self[task.job].spec.group_size;
-        let upstream_jobs = self[task.job].per_task_dependencies().map(|dependency| dependency.job);
-        upstream_jobs.flat_map(move |job| self[job].group_range(group).map(move |index| TaskId { job, index }))
+    /// Returns the indexes of the groups of `job` that wait for one of `tasks` through a per-task dependency.
+    pub(crate) fn groups_waiting_for(&self, job: JobId, tasks: &BTreeSet<TaskId>) -> BTreeSet<u32> {
+        let mut groups = BTreeSet::new();
+        for (dependency_index, &JobDependency { job: upstream, .. }) in self[job].per_task_dependencies() {
+            let tasks = tasks.range(TaskId { job: upstream, index: 0 }..=TaskId { job: upstream, index: u32::MAX });
+            match self[job].joins.get(&dependency_index) {
+                Some(progress) => {
+                    let keys: BTreeSet<u32> = tasks.map(|task| progress.upstream_key(task.index)).collect();
+                    groups.extend(keys.into_iter().flat_map(|key| progress.join.downstream.rows(key).iter()));
+                }
+                None => groups.extend(tasks.map(|task| task.index / self[upstream].spec.group_size)),
+            }
+        }
+        groups
+    }
+
+    /// Evaluates the per-task dependencies of a job that awaits its rows. Its joins need the upstream rows too.
+    fn row_status(&self, job: JobId) -> DependencyStatus {
+        let mut status = DependencyStatus::NeedsRows;
+        for (_, dependency) in self[job].per_task_dependencies() {
+            if self[dependency.job].spec.awaits_rows {
+                let upstream_task = TaskId { job: dependency.job, index: 0 };
+                if self.state(upstream_task).is_final() {
+                    return DependencyStatus::Unsatisfiable(self.describe_failure(upstream_task));
+                }
+                status = DependencyStatus::Pending;
+            }
+        }
+        status
     }
 
     /// Evaluates the per-task dependencies of a task.
     pub(crate) fn per_task_status(&self, task: TaskId) -> DependencyStatus {
+        if self[task.job].spec.awaits_rows {
+            return self.row_status(task.job);
+        }
         let mut status = DependencyStatus::Satisfied;
         let group = task.index / self[task.job].spec.group_size;
-        for dependency in self[task.job].per_task_dependencies() {
+        for (dependency_index, dependency) in self[task.job].per_task_dependencies() {
+            if let Some(progress) = self[task.job].joins.get(&dependency_index) {
+                let key = progress.join.downstream.key(group);
+                if let Some(index) = progress.first_unsuccessful(key).filter(|_| !dependency.allows_failure) {
+                    return DependencyStatus::Unsatisfiable(
+                        self.describe_failure(TaskId { job: dependency.job, index }),
+                    );
+                }
+                if !progress.is_finished(key) {
+                    status = DependencyStatus::Pending;
+                }
+                continue;
+            }
             let upstream = &self[dependency.job];
             for index in upstream.group_range(group) {
                 let upstream_task = TaskId { job: dependency.job, index };

@@ -4,6 +4,7 @@
 //! stored in other components.
 
 mod dependencies;
+mod joins;
 mod tasks;
 
 use std::collections::BTreeMap;
@@ -15,10 +16,12 @@ use titan_proto::id::{AttemptId, JobId, TaskId};
 use super::services::ServiceTable;
 use crate::effect::AcceptedResult;
 use crate::event::{HostId, JobDependency, JobSpec, RerunPolicy};
+use crate::join::KeyJoins;
 use crate::journal::recovered::schedule::RecoveredSchedule;
 use crate::status::TaskCounts;
 use crate::task_durations::TaskDurations;
 pub(crate) use dependencies::{DependencyGate, DependencyStatus, DependentJob, FinishEvent};
+use joins::JoinProgress;
 use tasks::TaskList;
 pub(crate) use tasks::{Task, TaskState};
 
@@ -34,6 +37,8 @@ pub(crate) struct ManagedJob {
     pub(crate) failure_cause_index: Option<u32>,
     /// Jobs that depend on this one.
     pub(crate) dependents: Vec<DependentJob>,
+    /// The progress of the dependencies that have key columns, by the dependency's index.
+    pub(crate) joins: BTreeMap<usize, JoinProgress>,
     /// Whether the job's dependencies on entire jobs allow its tasks to start.
     pub(crate) gate: DependencyGate,
     /// Number of leading entries of `spec.dependencies` that are known to be satisfied. They are not checked again.
@@ -59,9 +64,9 @@ impl ManagedJob {
         self.spec.dependencies.iter().any(|dependency| dependency.job == upstream)
     }
 
-    /// Returns the dependencies in which each group of tasks waits only for the upstream group with the same index.
-    pub(crate) fn per_task_dependencies(&self) -> impl Iterator<Item = &JobDependency> {
-        self.spec.dependencies.iter().filter(|dependency| dependency.is_per_task)
+    /// Returns the dependencies in which a task waits for only some upstream tasks, each with its index.
+    pub(crate) fn per_task_dependencies(&self) -> impl Iterator<Item = (usize, &JobDependency)> {
+        self.spec.dependencies.iter().enumerate().filter(|(_, dependency)| dependency.is_per_task)
     }
 }
 
@@ -75,6 +80,8 @@ pub(crate) struct JobTable {
     counts: TaskCounts,
     /// Number of jobs that may grow.
     open_job_count: usize,
+    /// Number of jobs that await their rows.
+    unread_job_count: usize,
     /// The smallest memory per slot that any job requires.
     min_slot_memory_bytes: Option<u64>,
     /// Number of jobs for each value of [`TaskDurations::queue_depth`]. Only the largest key is used, so jobs that
@@ -90,13 +97,21 @@ pub(crate) struct JobTable {
 
 impl JobTable {
     /// Adds an open job without tasks, and restores its excluded hosts and task durations.
-    pub(crate) fn add(&mut self, spec: JobSpec, schedule: &mut RecoveredSchedule, services: &ServiceTable) -> JobId {
+    pub(crate) fn add(
+        &mut self,
+        mut spec: JobSpec,
+        schedule: &mut RecoveredSchedule,
+        services: &ServiceTable,
+    ) -> JobId {
         let job = JobId(self.jobs.len() as u32);
         self.open_job_count += 1;
+        self.unread_job_count += usize::from(spec.awaits_rows);
+        let joins = std::mem::take(&mut spec.joins);
         self.min_slot_memory_bytes = Some(self.min_slot_memory_bytes.unwrap_or(u64::MAX).min(spec.slot_memory_bytes));
-        for &JobDependency { job: upstream, is_per_task, allows_failure } in &spec.dependencies {
+        for (dependency_index, dependency) in spec.dependencies.iter().enumerate() {
+            let &JobDependency { job: upstream, is_per_task, allows_failure, .. } = dependency;
             assert!(upstream < job, "a job can only depend on earlier jobs");
-            self.job_mut(upstream).dependents.push(DependentJob { job, is_per_task, allows_failure });
+            self.job_mut(upstream).dependents.push(DependentJob { job, dependency_index, is_per_task, allows_failure });
         }
         self.jobs.push(ManagedJob {
             spec: JobSpec { is_closed: false, task_count: 0, ..spec },
@@ -104,6 +119,7 @@ impl JobTable {
             finished_count: 0,
             failure_cause_index: None,
             dependents: Vec::new(),
+            joins: BTreeMap::new(),
             gate: DependencyGate::Waiting,
             satisfied_prefix_len: 0,
             durations: TaskDurations::default(),
@@ -118,8 +134,44 @@ impl JobTable {
             .unwrap_or_default()
             .samples()
             .for_each(|duration| self.record_duration(job, duration));
+        self.set_joins(job, joins);
         self.recompute_gate(job, services);
         job
+    }
+
+    fn set_joins(&mut self, job: JobId, joins: KeyJoins) {
+        for (dependency_index, join) in joins {
+            let progress = JoinProgress::new(join, &self[self[job].spec.dependencies[dependency_index].job]);
+            self.job_mut(job).joins.insert(dependency_index, progress);
+        }
+    }
+
+    /// Ends a job's wait for its rows. If there are none, removes the task that stood for them.
+    pub(crate) fn set_rows(&mut self, job: JobId, has_rows: bool, joins: KeyJoins) {
+        self.unread_job_count -= 1;
+        self.job_mut(job).spec.awaits_rows = false;
+        self.set_joins(job, joins);
+        if !has_rows {
+            if self[job].is_finished() {
+                self.reopen(TaskId { job, index: 0 });
+            }
+            self.counts.total -= 1;
+            let job = self.job_mut(job);
+            job.tasks = TaskList::default();
+            job.spec.task_count = 0;
+            job.failure_cause_index = None;
+        }
+    }
+
+    /// Calls `update` for each join in which `upstream` is waited for. It returns the key to reevaluate, if any.
+    fn update_joins(&mut self, upstream: JobId, update: impl Fn(&mut JoinProgress) -> Option<u32>) {
+        for i in 0..self[upstream].dependents.len() {
+            let dependent = self[upstream].dependents[i];
+            if let Some(key) = self.job_mut(dependent.job).joins.get_mut(&dependent.dependency_index).and_then(&update)
+            {
+                self.finish_events.push(FinishEvent::KeyFinishedOrFailed(dependent, key));
+            }
+        }
     }
 
     /// Adds PENDING tasks to a job, and returns their indexes.
@@ -185,6 +237,7 @@ impl JobTable {
             self.finish_events.extend(
                 (is_new_failure_cause || job.is_finished()).then_some(FinishEvent::JobFinishedOrFailed(task.job)),
             );
+            self.update_joins(task.job, |progress| progress.finish(task.index, state));
         }
         previous
     }
@@ -196,6 +249,10 @@ impl JobTable {
         let job = self.job_mut(task.job);
         job.finished_count -= 1;
         job.tasks.reopen(task.index);
+        self.update_joins(task.job, |progress| {
+            progress.add_unfinished(task.index);
+            None
+        });
     }
 
     /// Records the duration of one of a job's tasks.
@@ -277,7 +334,13 @@ impl JobTable {
     /// Returns the task counts. This table does not track attempts on workers, so `scheduled` is zero, and `running`
     /// counts only the tasks whose outputs are being committed.
     pub(crate) fn counts(&self) -> TaskCounts {
-        TaskCounts { running: self.commits.len() as u64, is_growing: self.open_job_count > 0, ..self.counts }
+        let is_growing = self.has_open_jobs() || self.unread_job_count > 0;
+        TaskCounts { running: self.commits.len() as u64, is_growing, ..self.counts }
+    }
+
+    /// Returns true if a job may get more tasks from outside the batch.
+    pub(crate) fn has_open_jobs(&self) -> bool {
+        self.open_job_count > 0
     }
 
     /// Returns true if all tasks are in a final state, and either all jobs are closed or the batch is stopping.
@@ -315,7 +378,11 @@ impl JobTable {
 
     /// Panics if the totals do not match the jobs.
     pub(crate) fn check_invariants(&self) {
-        for ManagedJob { spec, tasks, finished_count, .. } in &self.jobs {
+        for ManagedJob { spec, tasks, finished_count, joins, .. } in &self.jobs {
+            for (index, progress) in joins {
+                let expected = JoinProgress::new(progress.join.clone(), &self[spec.dependencies[*index].job]);
+                assert_eq!(*progress, expected, "a join of {}", spec.name);
+            }
             let final_count = tasks.iter().filter(|task| task.state.is_final()).count();
             assert_eq!(
                 (*finished_count as usize, spec.task_count as usize),

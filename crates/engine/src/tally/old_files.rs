@@ -1,0 +1,44 @@
+//! The warnings about files that tasks or axes may have got from an earlier run.
+
+use titan_config::text::format_path_list;
+use titan_project::files::OldFiles;
+use titan_proto::id::JobId;
+use titan_spec::batch::Batch;
+
+/// Maximum number of warnings of each kind.
+const MAX_WARNINGS: usize = 10;
+
+pub(super) fn warnings(OldFiles { inputs, axes }: &OldFiles, batch: &Batch) -> Vec<String> {
+    let job = |id: &JobId| &batch.jobs[id.0 as usize];
+    let axis_warnings = axes.iter().take(MAX_WARNINGS).map(|((reader, producer), paths)| {
+        format!(
+            "warning: an axis of '{}' was read from {} before '{producer}' wrote there, so its values may be from an \
+             earlier run\n  hint: add from = \"{producer}\" to the axis; if this is intended, set accumulate = true",
+            job(reader).name,
+            format_path_list(paths),
+            producer = job(producer).name
+        )
+    });
+    let input_warnings = inputs.iter().take(MAX_WARNINGS).map(|((reader, producer), paths)| {
+        let name = &job(producer).name;
+        let waits_for = |waiting: &JobId, other: &JobId| {
+            job(waiting).dependencies.iter().any(|dependency| dependency.job == *other)
+        };
+        let fix = if reader == producer || waits_for(producer, reader) {
+            "delete them, or keep inputs and outputs apart".to_owned()
+        } else if job(reader).sync.is_none() {
+            format!("to get only this run's files, use inputs = [{{ job = \"{name}\" }}] instead of their paths")
+        } else if waits_for(reader, producer) {
+            "delete them, or add the outputs to 'exclude'".to_owned()
+        } else {
+            format!("add after = [\"{name}\"], or delete them")
+        };
+        format!(
+            "warning: '{}' got files like the outputs of '{name}' that no task it waited for had produced, so they may \
+             be from an earlier run: {}\n  hint: {fix}; if this is intended, set accumulate = true",
+            job(reader).name,
+            format_path_list(paths)
+        )
+    });
+    axis_warnings.chain(input_warnings).collect()
+}

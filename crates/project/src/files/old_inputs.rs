@@ -1,0 +1,104 @@
+//! Selects the files from earlier runs to warn about, once it is known what the batch has written.
+
+use std::cell::LazyCell;
+use std::collections::{BTreeMap, BTreeSet};
+use std::ffi::OsStr;
+use std::path::Path;
+
+use titan_manager::journal::OutputCaveat;
+use titan_proto::files::{OutputPattern, parent_dirs};
+use titan_proto::id::JobId;
+use titan_spec::batch::file_query::{FileQuery, FileQueryKind};
+use titan_spec::batch::{AxisValues, Job};
+use titan_spec::paths::path_from_bytes;
+
+use super::output_catalog::{OutputCatalog, project_path};
+use super::provenance::has_undeclared_outputs;
+use super::version_index::VersionIndex;
+use super::view::matches_like_shell;
+
+/// Each key is the job that has read some paths, and the job that produces such paths.
+#[derive(Debug, Default)]
+pub struct OldFiles {
+    /// The files that tasks got, although none of their predecessors had produced them.
+    pub inputs: BTreeMap<(JobId, JobId), Vec<Vec<u8>>>,
+    /// The paths and patterns that axes were read from before a job wrote them.
+    pub axes: BTreeMap<(JobId, JobId), Vec<Vec<u8>>>,
+}
+
+impl OldFiles {
+    pub(super) fn find(versions: &VersionIndex, jobs: &[Job], root: &Path) -> Self {
+        let mut old_files = Self::default();
+        let catalog = LazyCell::new(|| OutputCatalog::new(jobs, root));
+        let undeclared_outputs = LazyCell::new(|| undeclared_outputs(versions, jobs));
+        for ((caveat, path), task) in &versions.caveats {
+            let producers = match caveat {
+                OutputCaveat::OldInput => catalog.producers(path),
+                OutputCaveat::PossiblyOldInput => {
+                    let similar = file_kind(path).and_then(|kind| undeclared_outputs.get(&kind)).into_iter().flatten();
+                    let writers = versions.writers(path).map(|writer| writer.job).chain(similar.copied());
+                    writers.filter(|writer| could_wait_for(versions, task.job, *writer)).collect()
+                }
+                _ => continue,
+            };
+            if let Some(producer) = producers.iter().min_by_key(|job| !could_wait_for(versions, task.job, **job)) {
+                old_files.inputs.entry((task.job, *producer)).or_default().push(path.to_vec());
+            }
+        }
+        for (id, job) in (0..).map(JobId).zip(jobs) {
+            for query in &job.axis_files {
+                if let Some(producer) = find_axis_writer(versions, id, job, query, root) {
+                    old_files.axes.entry((id, producer)).or_default().push(query.path.clone());
+                }
+            }
+        }
+        for paths_by_jobs in [&mut old_files.inputs, &mut old_files.axes] {
+            paths_by_jobs
+                .retain(|(reader, producer), _| ![reader, producer].iter().any(|job| jobs[job.0 as usize].accumulates));
+        }
+        old_files
+    }
+}
+
+fn could_wait_for(versions: &VersionIndex, job: JobId, other: JobId) -> bool {
+    other < job || (other > job && !versions.order.ancestors(other).contains_key(&job))
+}
+
+/// A subdirectory of the project, and a file name extension.
+type FileKind<'a> = (&'a Path, Option<&'a OsStr>);
+
+fn file_kind(path: &[u8]) -> Option<FileKind<'_>> {
+    let path = path_from_bytes(path);
+    Some((path.parent().filter(|dir| !dir.as_os_str().is_empty())?, path.extension()))
+}
+
+/// Returns the jobs without declared outputs that have written each kind of file. They could produce others like it.
+fn undeclared_outputs<'v>(versions: &'v VersionIndex, jobs: &[Job]) -> BTreeMap<FileKind<'v>, BTreeSet<JobId>> {
+    let mut jobs_by_kind: BTreeMap<_, BTreeSet<JobId>> = BTreeMap::new();
+    for (job, _) in (0..).map(JobId).zip(jobs).filter(|(_, job)| has_undeclared_outputs(job)) {
+        let files = versions.versions_of_job(job).filter(|(_, version)| version.content.blob().is_some());
+        for kind in files.filter_map(|(path, _)| file_kind(path)) {
+            jobs_by_kind.entry(kind).or_default().insert(job);
+        }
+    }
+    jobs_by_kind
+}
+
+/// Returns a job that has written what an axis was read from at the start, unless the axis has the right values anyway.
+fn find_axis_writer(versions: &VersionIndex, id: JobId, job: &Job, query: &FileQuery, root: &Path) -> Option<JobId> {
+    let normalize = |path: &[u8]| project_path(root, path_from_bytes(path));
+    let pattern = OutputPattern { text: normalize(&query.path), is_glob: query.kind == FileQueryKind::Glob };
+    let mut written_matches = BTreeSet::new();
+    let mut writer = None;
+    for path in versions.paths_with_prefix(pattern.literal_prefix()) {
+        let mut candidates = parent_dirs(path).chain((!query.path.ends_with(b"/")).then_some(&path[..]));
+        if let Some(matched) = candidates.find(|path| matches_like_shell(&pattern, path))
+            && let Some(task) = versions.writers(path).find(|task| could_wait_for(versions, id, task.job))
+        {
+            written_matches.insert(matched.to_vec());
+            writer = Some(task.job);
+        }
+    }
+    let has_written_matches = |axis: &AxisValues| matches!(axis, AxisValues::List(values) if values.iter().map(|value| normalize(value)).collect::<BTreeSet<_>>() == written_matches);
+    writer.filter(|_| !job.values.preview().is_some_and(|array| array.axes.iter().any(has_written_matches)))
+}

@@ -1,0 +1,102 @@
+//! Tells which files could be declared outputs of a batch's jobs, in this run or in one with other rows.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Component, Path, PathBuf};
+
+use titan_config::paths::resolve_path;
+use titan_config::templates::{Placeholder, Template};
+use titan_proto::files::{OutputPattern, escape_glob, has_glob, parent_dirs, unescape_glob};
+use titan_proto::id::JobId;
+use titan_spec::batch::Job;
+use titan_spec::paths::{DeclaredOutput, path_from_bytes, path_to_bytes};
+
+/// Maximum number of rows per job from which patterns are derived.
+const MAX_SAMPLED_ROWS: u64 = 100_000;
+
+#[derive(Debug, Default)]
+pub(crate) struct OutputCatalog {
+    /// For the part of each pattern that has no wildcards: the rest of the pattern, which may be empty, and the job.
+    patterns: BTreeMap<Vec<u8>, BTreeSet<(Vec<u8>, JobId)>>,
+}
+
+impl OutputCatalog {
+    pub(crate) fn new(jobs: &[Job], root: &Path) -> Self {
+        let mut catalog = Self::default();
+        for (id, job) in (0..).map(JobId).zip(jobs).filter(|(_, job)| !job.outputs.is_empty()) {
+            let Some(array) = job.values.preview() else { continue };
+            let mut patterns = BTreeSet::new();
+            for index in 0..array.count().min(MAX_SAMPLED_ROWS) as u32 {
+                let (values, number) = (array.values(index), u64::from(array.position(index)) + 1);
+                patterns.extend(job.outputs.iter().map(|output| generalize(output, &values, number)));
+            }
+            if array.count() == 0 {
+                patterns.extend(job.outputs.iter().map(|output| generalize(output, &[], 1)));
+            }
+            // An invalid output fails its task.
+            for output in patterns.iter().flat_map(|pattern| DeclaredOutput::new(pattern, true)) {
+                catalog.add(&output.local_pattern(), id, root);
+            }
+        }
+        catalog
+    }
+
+    fn add(&mut self, pattern: &[u8], job: JobId, root: &Path) {
+        let components: Vec<&[u8]> = pattern.split(|byte| *byte == b'/').collect();
+        let (literal, rest) = components.split_at(components.iter().take_while(|name| !has_glob(name)).count());
+        let path = resolve_path(root, path_from_bytes(&unescape_glob(&literal.join(&b'/'))));
+        // Inputs are listed by their canonical paths.
+        for path in path.canonicalize().into_iter().chain([path]) {
+            self.patterns.entry(project_path(root, &path)).or_default().insert((rest.join(&b'/'), job));
+        }
+    }
+
+    /// Returns the jobs that could produce a [`project_path`].
+    pub(crate) fn producers(&self, path: &[u8]) -> BTreeSet<JobId> {
+        let mut jobs = BTreeSet::new();
+        let project_dir = (!path.starts_with(b"/")).then_some(&b""[..]);
+        for prefix in project_dir.into_iter().chain(parent_dirs(path).filter(|dir| !dir.is_empty())).chain([path]) {
+            let rest = path[prefix.len()..].strip_prefix(b"/").unwrap_or(&path[prefix.len()..]);
+            let covers = |pattern: &Vec<u8>| {
+                pattern.is_empty() || OutputPattern { text: pattern.clone(), is_glob: true }.covers(rest)
+            };
+            jobs.extend(
+                self.patterns
+                    .get(prefix)
+                    .into_iter()
+                    .flatten()
+                    .filter(|(pattern, _)| covers(pattern))
+                    .map(|(_, job)| *job),
+            );
+        }
+        jobs
+    }
+}
+
+/// Returns a glob for the paths that an output has with values like these: `n/{sample}.{lane}` gives `n/*.[0-9]*`.
+fn generalize(output: &Template, values: &[Vec<u8>], task_number: u64) -> Vec<u8> {
+    let is_constant = |index| matches!(output.placeholders().nth(index), Some(Placeholder::Constant(_)));
+    let expand = |replace: &dyn Fn(&[u8]) -> Vec<u8>| {
+        let quote = |index, values: &[Vec<u8>]| {
+            if is_constant(index) { escape_glob(&values.concat()) } else { replace(&values.concat()) }
+        };
+        output.expand_with(values, task_number, quote).text
+    };
+    // Without a name of its own, such as for `{file}`, the glob would match every file.
+    if expand(&|_| Vec::new()).iter().all(u8::is_ascii_punctuation) {
+        return expand(&escape_glob);
+    }
+    expand(&|value| {
+        let wildcards = value.split(|byte| *byte == b'/').map(|name| match name {
+            b"" | b"." | b".." if !value.is_empty() => name,
+            [_, ..] if name.iter().all(u8::is_ascii_digit) => b"[0-9]*",
+            _ => b"?*",
+        });
+        wildcards.collect::<Vec<_>>().join(&b'/')
+    })
+}
+
+/// Gives a local path a single spelling: relative to `root` if it is below it, and without `.` components.
+pub(crate) fn project_path(root: &Path, path: &Path) -> Vec<u8> {
+    let components = path.strip_prefix(root).unwrap_or(path).components();
+    path_to_bytes(&components.filter(|component| *component != Component::CurDir).collect::<PathBuf>()).to_vec()
+}

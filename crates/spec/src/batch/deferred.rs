@@ -1,0 +1,253 @@
+//! Arrays with named columns, whose axes may be read from the outputs of other jobs while the batch runs.
+
+use std::collections::{BTreeSet, HashSet};
+
+use serde::{Deserialize, Serialize};
+use titan_config::templates::{Placeholder, Template, ValueSelector};
+use titan_config::values::combine::ValueRow;
+use titan_proto::id::JobId;
+
+use super::array::{AxisValues, TaskArray};
+use super::file_query::{FileQuery, FileQueryError, FileQueryKind, QueriedValues};
+use crate::glob::FileTree;
+
+/// Maximum number of rows that are held in memory.
+pub(crate) const MAX_ROWS: u64 = 10_000_000;
+
+/// Returns the files that a job has produced.
+pub type OutputTrees<'a> = &'a dyn Fn(JobId) -> Box<dyn FileTree + 'a>;
+
+/// A job's `array`, as the batch file defines it.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+pub struct ArrayDefinition {
+    pub axes: Vec<Axis>,
+    /// See [`TaskArray::is_linked`].
+    pub is_linked: bool,
+}
+
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct Axis {
+    /// The names of the columns. A table has none until it is read.
+    pub names: Vec<String>,
+    /// For a table that was read, its header and where that is.
+    pub header: Option<String>,
+    pub source: AxisSource,
+}
+
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum AxisSource {
+    Known(AxisValues),
+    /// A query over the outputs of a job.
+    Outputs {
+        job: JobId,
+        query: FileQuery,
+    },
+    /// The distinct combinations of the axis's columns in another job's array, in the order of their first occurrence.
+    Distinct(ArrayDefinition),
+}
+
+/// The array of a job whose rows or joins are unknown when the batch starts.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+pub struct DeferredArray {
+    pub definition: ArrayDefinition,
+    /// The names of a task's values: those of the axes, followed by the columns that an unread table must have.
+    pub columns: Vec<String>,
+    /// The names of the batch file's variables, which no column may have.
+    pub variables: Vec<String>,
+}
+
+#[derive(Debug, thiserror::Error)]
+pub enum RowsError {
+    #[error("in the outputs of '{job_name}': {source}")]
+    Query { job_name: String, source: Box<FileQueryError> },
+    #[error("'{name}' is the name of a column and of {other}{headers}")]
+    NameClash { name: String, other: &'static str, headers: String },
+    #[error("there is no column '{name}'{headers}")]
+    MissingColumn { name: String, headers: String },
+    #[error("linked axes must have the same length: {0}")]
+    UnequalLengths(String),
+    #[error("the array has more than {MAX_ROWS} rows")]
+    TooManyRows,
+}
+
+impl Axis {
+    pub fn new(name: &str, source: AxisSource) -> Self {
+        let is_table =
+            matches!(source, AxisSource::Outputs { query: FileQuery { kind: FileQueryKind::Table { .. }, .. }, .. });
+        Self { names: Vec::from_iter((!is_table).then(|| name.to_owned())), header: None, source }
+    }
+
+    pub(crate) fn set_values(&mut self, values: QueriedValues) {
+        self.source = AxisSource::Known(match values {
+            QueriedValues::List(values) => values,
+            QueriedValues::Table(table) => {
+                self.names = table.names;
+                self.header = Some(table.header);
+                AxisValues::Table(table.rows)
+            }
+        });
+    }
+
+    pub(crate) fn values(&self) -> Option<&AxisValues> {
+        if let AxisSource::Known(values) = &self.source { Some(values) } else { None }
+    }
+
+    /// Returns what to show for a column whose values are unknown: its glob, or its name in braces.
+    fn sample_value(&self, name: &str) -> Vec<u8> {
+        match &self.source {
+            AxisSource::Outputs { query: FileQuery { kind: FileQueryKind::Glob, path }, .. } => Some(path.clone()),
+            AxisSource::Distinct(other) => other.axis_of(name).map(|axis| axis.sample_value(name)),
+            _ => None,
+        }
+        .unwrap_or_else(|| format!("{{{name}}}").into_bytes())
+    }
+}
+
+impl ArrayDefinition {
+    pub(crate) fn names(&self) -> impl Iterator<Item = &String> {
+        self.axes.iter().flat_map(|axis| &axis.names)
+    }
+
+    pub(crate) fn axis_of(&self, name: &str) -> Option<&Axis> {
+        self.axes.iter().find(|axis| axis.names.iter().any(|other| other == name))
+    }
+
+    pub(crate) fn is_known(&self) -> bool {
+        self.axes.iter().all(|axis| axis.values().is_some())
+    }
+
+    pub(crate) fn has_unread_table(&self) -> bool {
+        self.axes.iter().any(|axis| axis.names.is_empty())
+    }
+
+    /// Returns the jobs whose outputs the axes are read from.
+    pub fn producers(&self) -> BTreeSet<JobId> {
+        let of_axis = |axis: &Axis| match &axis.source {
+            AxisSource::Known(_) => BTreeSet::new(),
+            AxisSource::Outputs { job, .. } => [*job].into(),
+            AxisSource::Distinct(other) => other.producers(),
+        };
+        self.axes.iter().flat_map(of_axis).collect()
+    }
+
+    /// Replaces each job's ID with the element of `new_ids` at that index.
+    pub(crate) fn renumber_jobs(&mut self, new_ids: &[JobId]) {
+        for axis in &mut self.axes {
+            match &mut axis.source {
+                AxisSource::Known(_) => {}
+                AxisSource::Outputs { job, .. } => *job = new_ids[job.0 as usize],
+                AxisSource::Distinct(other) => other.renumber_jobs(new_ids),
+            }
+        }
+    }
+
+    /// Returns the text that error messages about columns end with.
+    pub(crate) fn describe_headers(&self) -> String {
+        self.axes.iter().flat_map(|axis| &axis.header).map(|header| format!("; the header is {header}")).collect()
+    }
+
+    /// Checks the names and the lengths of the axes, as far as they are known.
+    pub(crate) fn check(&self, variables: &[String]) -> Result<(), RowsError> {
+        let mut seen = BTreeSet::new();
+        if let Some(name) =
+            self.names().find(|name| !name.is_empty() && (!seen.insert(*name) || variables.contains(name)))
+        {
+            let other = if variables.contains(name) { "a variable" } else { "another column or axis" };
+            return Err(RowsError::NameClash { name: name.clone(), other, headers: self.describe_headers() });
+        }
+        let lengths: Vec<_> =
+            self.axes.iter().filter_map(|axis| Some((axis.names.first()?, axis.values()?.count()))).collect();
+        if self.is_linked && lengths.windows(2).any(|pair| pair[0].1 != pair[1].1) {
+            let descriptions: Vec<String> = lengths.iter().map(|(name, count)| format!("{name} has {count}")).collect();
+            return Err(RowsError::UnequalLengths(descriptions.join(", ")));
+        }
+        Ok(())
+    }
+
+    /// Converts the known axes to an array.
+    pub(crate) fn to_array(&self) -> TaskArray {
+        let axes = self.axes.iter().filter_map(Axis::values).cloned().collect();
+        TaskArray { axes, is_linked: self.is_linked, selected_position: None }
+    }
+
+    /// Returns these columns of all rows. All axes must be known.
+    fn select(&self, columns: &[String]) -> Result<Vec<ValueRow>, RowsError> {
+        self.check(&[])?;
+        let find = |name: &String| {
+            let position = self.names().position(|other| other == name);
+            position.ok_or_else(|| RowsError::MissingColumn { name: name.clone(), headers: self.describe_headers() })
+        };
+        let positions = columns.iter().map(find).collect::<Result<_, _>>()?;
+        let array = self.to_array();
+        if array.count() > MAX_ROWS {
+            return Err(RowsError::TooManyRows);
+        }
+        Ok(array.project(positions).collect())
+    }
+
+    /// Like [`Self::select`], without repeated rows.
+    pub(crate) fn select_distinct(&self, columns: &[String]) -> Result<AxisValues, RowsError> {
+        let mut rows = self.select(columns)?;
+        let mut seen = HashSet::new();
+        rows.retain(|row| seen.insert(row.clone()));
+        Ok(AxisValues::Table(rows))
+    }
+
+    /// Makes all axes known.
+    fn read(&mut self, outputs: OutputTrees<'_>, job_name: &dyn Fn(JobId) -> String) -> Result<(), RowsError> {
+        for axis in &mut self.axes {
+            match &mut axis.source {
+                AxisSource::Known(_) => {}
+                AxisSource::Outputs { job, query } => {
+                    let to_error = |source| RowsError::Query { job_name: job_name(*job), source: Box::new(source) };
+                    let values = query.run(&*outputs(*job)).map_err(to_error)?;
+                    axis.set_values(values);
+                }
+                AxisSource::Distinct(other) => {
+                    other.read(outputs, job_name)?;
+                    axis.source = AxisSource::Known(other.select_distinct(&axis.names)?);
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+impl DeferredArray {
+    /// Returns the values of each task.
+    pub fn read(
+        &self,
+        outputs: OutputTrees<'_>,
+        job_name: &dyn Fn(JobId) -> String,
+    ) -> Result<Vec<ValueRow>, RowsError> {
+        let mut definition = self.definition.clone();
+        definition.read(outputs, job_name)?;
+        definition.check(&self.variables)?;
+        definition.select(&self.columns)
+    }
+
+    /// Returns the array of the known axes, with a sample value in each other column.
+    pub fn preview(&self) -> TaskArray {
+        let ArrayDefinition { axes, is_linked } = &self.definition;
+        let count =
+            axes.iter().find_map(Axis::values).filter(|_| *is_linked).map_or(1, AxisValues::count).min(MAX_ROWS);
+        let samples = |axis: &Axis, names: &[String]| {
+            AxisValues::Table(vec![names.iter().map(|name| axis.sample_value(name)).collect(); count as usize])
+        };
+        let table_columns = &self.columns[self.definition.names().count()..];
+        let table = axes.iter().find(|axis| axis.names.is_empty()).map(|axis| samples(axis, table_columns));
+        let axes = axes.iter().map(|axis| axis.values().cloned().unwrap_or_else(|| samples(axis, &axis.names)));
+        TaskArray { axes: axes.chain(table).collect(), is_linked: *is_linked, selected_position: None }
+    }
+
+    /// Returns `true` if the template expands for the [preview](Self::preview) as it will for the tasks.
+    pub fn can_expand(&self, template: &Template) -> bool {
+        template.placeholders().all(|placeholder| match placeholder.selector() {
+            Some(ValueSelector::At(position)) => {
+                self.definition.axis_of(&self.columns[position]).and_then(Axis::values).is_some()
+            }
+            _ => *placeholder != Placeholder::TaskNumber || self.definition.is_known(),
+        })
+    }
+}

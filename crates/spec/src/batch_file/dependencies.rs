@@ -1,0 +1,169 @@
+//! Reads the keys that connect a job to others: `after` and `inputs`.
+
+use std::ops::Range;
+
+use titan_config::ValueError;
+use titan_config::toml_file::{SectionReader, SectionSchema, array_hint};
+use titan_config::values::named_table::placeholder_name;
+use titan_manager::{JobDependency, KeyColumn};
+use titan_proto::id::JobId;
+use toml::Spanned;
+use toml::de::DeValue;
+
+use super::job::JobReader;
+use crate::batch::job::EnvVar;
+use crate::batch::{InputSpec, RunSpec};
+
+const INPUT_SCHEMA: SectionSchema = SectionSchema {
+    name: "an input",
+    keys: &["from", "to", "job", "by"],
+    aliases: &[],
+    suggestions: &[("path", "from")],
+};
+const DEPENDENCY_SCHEMA: SectionSchema = SectionSchema {
+    name: "an 'after' entry",
+    keys: &["job", "each", "by", "when"],
+    aliases: &[],
+    suggestions: &[("name", "job"), ("on", "when")],
+};
+
+/// The accepted values of a dependency's `when` key, each paired with whether the upstream job is allowed to fail.
+/// `ended` is a deprecated alias of `finished`.
+const WHEN_KEYWORDS: [(&str, bool); 3] = [("completed", false), ("finished", true), ("ended", true)];
+
+impl JobReader<'_, '_, '_> {
+    pub(super) fn read_inputs(&mut self) -> Vec<InputSpec> {
+        let Some(value) = self.section.value("inputs") else { return Vec::new() };
+        let Some(items) = value.get_ref().as_array() else {
+            let hint = array_hint(value.get_ref(), &[',']).unwrap_or_else(|| "use [\"FILE\", …]".to_owned());
+            self.section.reject_value("inputs", "inputs must be an array", hint);
+            return Vec::new();
+        };
+        items.iter().filter_map(|item| self.read_input(item)).collect()
+    }
+
+    fn read_input(&mut self, item: &Spanned<DeValue<'_>>) -> Option<InputSpec> {
+        match item.get_ref() {
+            DeValue::String(text) => self.parse_path(text, item.span()).map(InputSpec::Path),
+            DeValue::Table(_) => {
+                let mut table = SectionReader::open_value(&INPUT_SCHEMA, item, self.section.errors())?;
+                let from = table.string("from");
+                let to = table.string("to");
+                let job_name = table.string("job");
+                let by = read_key_columns(&mut table);
+                match (from, to, job_name) {
+                    (None, None, Some(job_name)) if self.job_names.service_ports.contains_key(&job_name) => {
+                        let hint =
+                            "its outputs are downloaded when it stops, and it stops only after this job finishes";
+                        self.report(item.span(), format!("service '{job_name}' cannot be an input"), hint);
+                        None
+                    }
+                    (None, None, Some(job_name)) => {
+                        let job = self.job_names.resolve(&job_name, item.span(), self.section.errors())?;
+                        Some(self.job_input(job, by, item.span()))
+                    }
+                    (Some(from), Some(to), None) if by.is_empty() => {
+                        let from = self.parse_path(&from, item.span());
+                        let to = self.parse_template(&to, item.span());
+                        Some(InputSpec::Mapped { from: from?, to: to? })
+                    }
+                    _ => {
+                        self.report(item.span(), "an input must be a path, { from = …, to = … } or { job = … }", "");
+                        None
+                    }
+                }
+            }
+            _ => {
+                self.report(item.span(), "an input must be a path, { from = …, to = … } or { job = … }", "");
+                None
+            }
+        }
+    }
+
+    /// Returns the input for the outputs of `job`, and adds the dependency that a join implies.
+    fn job_input(&mut self, job: JobId, by: Vec<KeyColumn>, span: Range<usize>) -> InputSpec {
+        if by.is_empty() {
+            return InputSpec::JobOutputs(job);
+        }
+        let dependencies = || self.dependencies.iter().map(|(dependency, _)| dependency);
+        let existing_index = dependencies().position(|dependency| dependency.job == job && dependency.by == by);
+        let allows_failure = dependencies().any(|dependency| dependency.job == job && dependency.allows_failure);
+        let dependency_index = existing_index.unwrap_or_else(|| {
+            self.dependencies.push((JobDependency { job, is_per_task: true, allows_failure, by }, span));
+            self.dependencies.len() - 1
+        });
+        InputSpec::PartnerOutputs { dependency_index }
+    }
+
+    /// Adds a dependency on all tasks of `job`, unless there is one.
+    pub(super) fn require_entire_job(&mut self, job: JobId, span: Range<usize>) {
+        if !self.dependencies.iter().any(|(dependency, _)| dependency.job == job && !dependency.is_per_task) {
+            self.dependencies.push((JobDependency::on_entire_job(job), span));
+        }
+    }
+
+    /// Returns the job's dependencies, and the span that each one comes from.
+    pub(super) fn take_dependencies(
+        &mut self,
+        run: &RunSpec,
+        env: &[EnvVar],
+    ) -> (Vec<JobDependency>, Vec<Range<usize>>) {
+        // A placeholder that refers to a service implies a dependency on that service.
+        for name in run.service_names().chain(env.iter().flat_map(|variable| variable.value.service_names())) {
+            let Some(job) = self.job_names.indices.get(name).map(|index| JobId(*index as u32)) else { continue };
+            self.require_entire_job(job, self.section.span());
+        }
+        self.dependencies.drain(..).unzip()
+    }
+
+    pub(super) fn read_after_key(&mut self) {
+        let Some(value) = self.section.value("after") else { return };
+        let Some(items) = value.get_ref().as_array() else {
+            let hint = array_hint(value.get_ref(), &[',', ' ']).unwrap_or_else(|| "use [\"JOB\"]".to_owned());
+            self.section.reject_value("after", "after must be an array", hint);
+            return;
+        };
+        self.dependencies = items.iter().filter_map(|item| Some((self.read_dependency(item)?, item.span()))).collect();
+    }
+
+    fn read_dependency(&mut self, item: &Spanned<DeValue<'_>>) -> Option<JobDependency> {
+        let span = item.span();
+        let (job_name, is_per_task, allows_failure, by) = match item.get_ref() {
+            DeValue::String(name) => (name.to_string(), false, false, Vec::new()),
+            _ => {
+                let mut table = SectionReader::open_value(&DEPENDENCY_SCHEMA, item, self.section.errors())?;
+                let allows_failure = table.parse_with("when", |text| {
+                    let keyword_entry = WHEN_KEYWORDS.iter().find(|(keyword, _)| *keyword == text);
+                    keyword_entry
+                        .map(|(_, allows_failure)| *allows_failure)
+                        .ok_or(ValueError::new("unknown condition", "expected \"completed\" or \"finished\""))
+                });
+                let Some(job_name) = table.string("job") else {
+                    self.report(span, "a dependency must name a job", "use { job = \"…\" }");
+                    return None;
+                };
+                let (is_by_number, by) = (table.boolean("each").unwrap_or(false), read_key_columns(&mut table));
+                if is_by_number && !by.is_empty() {
+                    table.reject_value("by", "'each' and 'by' cannot be used together", "keep only one");
+                }
+                (job_name, is_by_number || !by.is_empty(), allows_failure.unwrap_or(false), by)
+            }
+        };
+        if (is_per_task || allows_failure) && self.job_names.service_ports.contains_key(&job_name) {
+            let message = format!("'{job_name}' is a service, so 'by', 'each' and 'when' do not apply");
+            self.report(span, message, format!("replace this entry with \"{job_name}\""));
+            return None;
+        }
+        let job = self.job_names.resolve(&job_name, span, self.section.errors())?;
+        Some(JobDependency { job, is_per_task, allows_failure, by })
+    }
+}
+
+/// Reads the `by` key. The positions of the columns are found once all jobs are read.
+fn read_key_columns(table: &mut SectionReader<'_, '_>) -> Vec<KeyColumn> {
+    let Some(names) = table.name_list("by") else { return Vec::new() };
+    if names.is_empty() {
+        table.reject_value("by", "'by' must name at least one column", "to wait for the entire job, remove the key");
+    }
+    names.iter().map(|name| KeyColumn { name: placeholder_name(name.get_ref()), ..KeyColumn::default() }).collect()
+}
