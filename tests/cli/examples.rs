@@ -10,10 +10,8 @@ use titan_tests::testbed::wait::wait_until;
 /// Creates an environment whose working directory contains a copy of `examples/`.
 fn env_with_examples() -> TestEnv {
     let env = TestEnv::new();
-    let examples_dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../examples");
-    for entry in std::fs::read_dir(examples_dir).unwrap().flatten() {
-        env.write(entry.file_name().to_str().unwrap(), std::fs::read(entry.path()).unwrap());
-    }
+    let examples_dir = concat!(env!("CARGO_MANIFEST_DIR"), "/../examples/.");
+    TestProcess::spawn(env.command("cp").args(["-R", examples_dir, "."])).wait().assert_exit_code(0);
     env
 }
 
@@ -50,6 +48,13 @@ fn sweep_collects_every_result() {
     // The batch prints the mean for each combination of rate and step count.
     assert_eq!(output.stdout_text().lines().count(), 6, "{}", output.stdout_text());
     assert!(read_lines(&env, "means.csv")[0].starts_with("0,100,"));
+}
+
+#[test]
+fn samples_report_has_one_row_per_sample() {
+    let env = env_with_examples();
+    check_and_run_batch(&env, "samples/samples.toml");
+    assert_eq!(read_lines(&env, "samples/report.csv")[1..], ["brain,3,32", "heart,5,29.6", "liver,5,31"]);
 }
 
 #[test]

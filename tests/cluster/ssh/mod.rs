@@ -23,6 +23,7 @@ mod logins;
 mod loopback;
 mod many_hosts;
 mod map;
+mod pipelines;
 mod project;
 mod prompts;
 mod quorum;

@@ -1,0 +1,38 @@
+# The steps of examples/samples/samples.toml, for Snakemake.
+import csv
+
+with open("samples.csv") as sheet:
+    READS: dict[tuple[str, str], str] = {(row["Sample ID"], row["Lane"]): row["Reads"] for row in csv.DictReader(sheet)}
+
+
+rule report:
+    input:
+        sorted({f"merged/{sample}.txt" for sample, _ in READS}),
+    output:
+        "report.csv",
+    shell:
+        """
+        echo sample,reads,mean_quality > {output}
+        for file in {input}; do
+            sample=$(basename "$file" .txt)
+            awk -v sample="$sample" '{{ sum += $2 }} END {{ print sample "," NR "," (NR ? sum / NR : "") }}' "$file" >> {output}
+        done
+        """
+
+
+rule merge:
+    input:
+        lambda wildcards: [f"filtered/{sample}.{lane}.txt" for sample, lane in READS if sample == wildcards.sample],
+    output:
+        "merged/{sample}.txt",
+    shell:
+        "sort {input} > {output}"
+
+
+rule filter:
+    input:
+        lambda wildcards: READS[wildcards.sample, wildcards.lane],
+    output:
+        "filtered/{sample}.{lane}.txt",
+    shell:
+        "awk -v minimum={config[min_quality]} '$2 >= minimum' {input} > {output}"
