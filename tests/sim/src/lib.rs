@@ -3,7 +3,7 @@
 //! This covers the manager and its event loop, the handover of a batch to its hosts, journal replication, and requests
 //! to a running batch. An oracle observes each run and reports violations of Titan's guarantees.
 //!
-//! - `scenario`, `workload`, `project`: generate the cluster, the batch and its input files from a seed.
+//! - `scenario`, `workload`, `pipeline`, `project`: generate the cluster, the batch and its input files from a seed.
 //! - `simulation`: runs a scenario.
 //! - `user`, `controls`, `faults`, `manager_changes`: execute the steps of a scenario.
 //! - `terminal`: forwards user-visible output to the oracle.
@@ -26,6 +26,7 @@ mod manager_changes;
 mod network;
 mod oracle;
 mod outcome;
+mod pipeline;
 mod process;
 mod project;
 mod scenario;
@@ -41,4 +42,5 @@ pub use clock::wall_clock;
 pub use disk::should_fail_write;
 pub use outcome::{OracleRule, RuleViolation, SimulationOutcome};
 pub use scenario::SimScenario;
+pub use scenario::fan_out::FIRST_FAN_OUT_SEED;
 pub use simulation::{TraceMode, simulate};

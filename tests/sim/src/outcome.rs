@@ -47,8 +47,10 @@ pub enum OracleRule {
     /// remaining, or it was interrupted by Ctrl-C or a full local disk. A task that finished on a host which stayed up
     /// is not repeated because its manager was away.
     Rerun,
-    /// A task starts only after the job that it depends on has succeeded.
+    /// A task starts only after the tasks that it depends on have succeeded.
     Dependency,
+    /// Under every manager, the rows of a job that fans out come from the producer's reported attempt.
+    Rows,
     /// An acknowledged cancellation of the batch takes effect.
     Cancel,
     /// After an acknowledged pause, drain or task cancellation, the affected tasks do not start.

@@ -25,6 +25,7 @@ use titan_spec::batch::{
 };
 use titan_spec::paths::FileVersion;
 
+use crate::pipeline;
 use crate::project::{INPUT_PREFIX, LINES_PER_CHUNK, SOURCE_FILE, initial_values, output_prefix, task_value};
 use crate::scenario::{JobKind, JobPlan, MachineId, SimScenario, ValueSource};
 
@@ -43,6 +44,9 @@ pub(crate) fn parse_command(payload: &TaskPayload) -> (u32, String) {
 /// Creates the batch for the project in `directory`.
 pub(crate) fn build_batch(scenario: &SimScenario, directory: &Path) -> io::Result<Batch> {
     let mut jobs = build_jobs(scenario, INITIAL_VERSION);
+    if let Some(source) = scenario.row_source {
+        pipeline::connect_jobs(scenario, source, directory, &mut jobs);
+    }
     // Only a batch with a single job splits its input into chunks.
     jobs[0].stdin = match scenario.jobs[0].source {
         ValueSource::FileChunks => {

@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 use titan_prerequisites::quick_or_exhaustive;
+use titan_sim::FIRST_FAN_OUT_SEED;
 
 /// Summary entries that show that each kind of control request succeeded at least once.
 const CONTROL_EVENTS: [&str; 7] =
@@ -62,6 +63,28 @@ fn first_seeds_pass_and_cover_all_recovery_paths() {
     {
         assert!(summary.contains(event), "no seed covers '{event}':\n{summary}");
     }
+}
+
+#[test]
+fn fan_out_survives_resume_and_failover_before_and_after_reading_rows() {
+    let mut missing_events = vec![
+        "resumed before the rows were read",
+        "resumed after the rows were read",
+        "failed over before the rows were read",
+        "failed over after the rows were read",
+        "a group was joined while another was incomplete",
+        "no rows, because the producer failed",
+        "no rows, because they are invalid",
+    ];
+    // About a dozen seeds from the start of this range suffice. The others are for when Titan's timing changes.
+    for seed in (FIRST_FAN_OUT_SEED + 35..FIRST_FAN_OUT_SEED + 200).step_by(4) {
+        let summary = simulate(&[&seed.to_string(), &(seed + 4).to_string()]);
+        missing_events.retain(|event| !summary.contains(event));
+        if missing_events.is_empty() {
+            return;
+        }
+    }
+    panic!("no seed covers {missing_events:?}");
 }
 
 #[test]
@@ -155,7 +178,7 @@ fn resume_prints_remaining_output_of_cancelled_and_interrupted_batch() {
 fn saved_scenario_produces_trace_of_its_seed() {
     let path = format!("{}/saved-scenario.json", env!("CARGO_TARGET_TMPDIR"));
     // One seed of each family of scenarios.
-    for seed in ["0", "1", "2"] {
+    for seed in ["0", "1", "2", &(FIRST_FAN_OUT_SEED + 4).to_string()] {
         std::fs::write(&path, simulate(&["save", seed])).unwrap();
         assert!(simulate(&["run", &path]) == simulate(&["seed", seed]), "seed {seed}");
     }

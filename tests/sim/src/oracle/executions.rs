@@ -15,7 +15,8 @@ use tracing::info;
 
 use super::{Oracle, OracleHistory};
 use crate::outcome::OracleRule;
-use crate::project::{output_path, task_value};
+use crate::pipeline;
+use crate::project::output_path;
 use crate::scenario::{JobKind, MachineId, StartBarrier};
 
 /// Time within which an acknowledged cancellation must stop all tasks in the absence of faults.
@@ -165,6 +166,7 @@ impl Oracle {
         } else {
             "task: started"
         });
+        self.count_fan_out_events(&mut history, task);
         self.check_delays(&history, task);
         self.record_progress();
         let mut behavior = self.next_behavior(&history, task);
@@ -202,12 +204,10 @@ impl Oracle {
                 CommandExit::Success
             },
             output: rng.bytes(plan.output_bytes),
-            output_file: self
-                .scenario
-                .job_plan(task)
-                .files
-                .has_output_file()
-                .then(|| (output_path(task), rng.bytes(plan.file_bytes))),
+            output_file: self.scenario.job_plan(task).files.has_output_file().then(|| {
+                let listing = pipeline::listing(&self.scenario, task, execution_count);
+                (output_path(task), listing.unwrap_or_else(|| rng.bytes(plan.file_bytes)))
+            }),
         }
     }
 
@@ -217,7 +217,7 @@ impl Oracle {
         if history.executions.contains_key(&start.attempt) {
             return Err((OracleRule::Rerun, "that attempt has run before".to_owned()));
         }
-        if !job.source.is_chunked() && start.value != task_value(start.task.index) {
+        if !job.source.is_chunked() && !self.has_valid_value(history, start) {
             return Err((OracleRule::Output, format!("it has the value '{}'", start.value)));
         }
         if let Some(acked_at) = history.cancel_acked_at
@@ -230,12 +230,7 @@ impl Oracle {
         {
             return Err((OracleRule::Control, format!("{hold:?} was acknowledged")));
         }
-        let has_succeeded =
-            |task| history.executions_of(task).any(|execution| execution.exit == Some(CommandExit::Success));
-        if let Some(dependency) =
-            job.dependency.filter(|dependency| self.scenario.jobs[*dependency].kind != JobKind::Service)
-            && let Some(unfinished_task) = self.tasks_of(dependency).find(|task| !has_succeeded(*task))
-        {
+        if let Some(unfinished_task) = self.predecessors(start.task).find(|task| !history.has_succeeded(*task)) {
             return Err((OracleRule::Dependency, format!("task {unfinished_task} has not succeeded")));
         }
         let may_overlap = job.kind == JobKind::Idempotent || (job.kind == JobKind::Service && job.tasks.len() > 1);
@@ -359,6 +354,17 @@ impl Oracle {
 
     pub(super) fn tasks(&self) -> impl Iterator<Item = TaskId> {
         (0..self.scenario.jobs.len()).flat_map(|job_index| self.tasks_of(job_index))
+    }
+
+    /// Returns the tasks that must succeed before `task` starts. An empty job stands for the job that it depends on.
+    pub(super) fn predecessors(&self, task: TaskId) -> impl Iterator<Item = TaskId> {
+        let jobs = &self.scenario.jobs;
+        std::iter::successors(self.scenario.job_plan(task).dependency, |job_index| jobs[*job_index].dependency)
+            .find(|job_index| !jobs[*job_index].tasks.is_empty())
+            .filter(|job_index| jobs[*job_index].kind != JobKind::Service)
+            .into_iter()
+            .flat_map(|job_index| self.tasks_of(job_index))
+            .filter(move |upstream| self.scenario.waits_for(task, *upstream))
     }
 
     pub(super) fn tasks_of(&self, job_index: usize) -> impl Iterator<Item = TaskId> + use<> {

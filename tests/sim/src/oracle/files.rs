@@ -33,15 +33,21 @@ impl Oracle {
             }
         }
         // A job that syncs the project receives the output files of all jobs that it depends on, directly or
-        // indirectly. Any other job receives only those of its `input_job`.
+        // indirectly. Any other job receives only those of its `input_job`, and the file that its row names.
         let jobs = &self.scenario.jobs;
-        let provides_inputs = |job_index: &usize| match job.files.syncs_project {
-            true => jobs[*job_index].kind != JobKind::Service && jobs[*job_index].files.has_output_file(),
-            false => job.files.input_job == Some(*job_index),
+        let provides_inputs = |upstream: &TaskId| {
+            let upstream_job = self.scenario.job_plan(*upstream);
+            if job.files.syncs_project {
+                upstream_job.kind != JobKind::Service && upstream_job.files.has_output_file()
+            } else {
+                job.files.input_job == Some(upstream.job.0 as usize)
+                    || self.scenario.part_producer(task) == Some(*upstream)
+            }
         };
         for producer_task in std::iter::successors(job.dependency, |job_index| jobs[*job_index].dependency)
-            .filter(provides_inputs)
             .flat_map(|job_index| self.tasks_of(job_index))
+            .filter(|upstream| self.scenario.waits_for(task, *upstream))
+            .filter(provides_inputs)
         {
             let path = output_path(producer_task);
             if !files.remove(&path).is_some_and(|content| history.has_produced(producer_task, &content)) {
@@ -71,6 +77,7 @@ impl Oracle {
     pub(crate) fn check_project(&self) {
         let history = lock(&self.history);
         history.deliveries.iter().for_each(|(task, delivery)| self.check_output_file(&history, *task, *delivery));
+        self.check_rows(&history);
         for (path, content) in self.project.read_all() {
             if self.tasks().any(|task| output_path(task) == path && history.has_produced(task, &content)) {
                 self.count_event("file: delivered");

@@ -11,6 +11,7 @@ mod differential;
 mod executions;
 mod files;
 mod results;
+mod rows;
 mod stdout;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -68,6 +69,8 @@ struct OracleHistory {
     max_epoch: Epoch,
     /// The machine on which the most recent manager started.
     manager_machine: Option<MachineId>,
+    /// Coverage events for the managers that have taken over since a task of a deferred job last started.
+    uncounted_takeovers: Vec<String>,
     /// The time at which the last disruption so far ends. `None` if there has been no disruption.
     disrupted_until: Option<Instant>,
     interruptions: Vec<Interruption>,
@@ -135,12 +138,15 @@ impl Oracle {
 
     /// Records the manager's machine, so that faults can target it. No rule depends on this.
     pub(crate) fn record_manager_start(&self, machine: MachineId) {
-        self.count_event(match (lock(&self.history).manager_machine.replace(machine), machine) {
-            (None, _) => "manager: started",
-            (Some(_), MachineId::LOCAL) => "manager: resumed",
-            (Some(MachineId::LOCAL), _) => "manager: handed over",
-            (Some(_), _) => "manager: failed over",
-        });
+        let mut history = lock(&self.history);
+        let action = match (history.manager_machine.replace(machine), machine) {
+            (None, _) => return self.count_event("manager: started"),
+            (Some(_), MachineId::LOCAL) => "resumed",
+            (Some(MachineId::LOCAL), _) => "handed over",
+            (Some(_), _) => "failed over",
+        };
+        self.count_event(format!("manager: {action}"));
+        self.record_takeover(&mut history, action);
     }
 
     pub(crate) fn manager_machine(&self) -> MachineId {
@@ -222,6 +228,10 @@ impl Oracle {
 impl OracleHistory {
     fn is_stable_since(&self, start: Instant) -> bool {
         self.disrupted_until.is_none_or(|until| until + RECOVERY_TIME < start)
+    }
+
+    fn has_succeeded(&self, task: TaskId) -> bool {
+        self.executions_of(task).any(|execution| execution.exit == Some(CommandExit::Success))
     }
 
     fn executions_of(&self, task: TaskId) -> impl Iterator<Item = &ExecutionRecord> {

@@ -71,8 +71,12 @@ impl Oracle {
         {
             return Err((OracleRule::Control, "its cancellation was acknowledged".to_owned()));
         }
+        // A task with invalid rows has no attempt, so it is reported identically after a retry.
+        let has_invalid_rows = self.has_invalid_rows(history, task);
         let was_retried = |previous: &DeliveryRecord| {
-            previous.state == TaskLifecycle::Failed && history.controls.retry_request_count > 0 && *previous != delivery
+            previous.state == TaskLifecycle::Failed
+                && history.controls.retry_request_count > 0
+                && (*previous != delivery || has_invalid_rows)
         };
         // A final result may be reported again only if it is unchanged and a crash may have lost the first delivery.
         if let Some(previous) = history
@@ -85,6 +89,7 @@ impl Oracle {
         }
         let expected_exit = match delivery.state {
             TaskLifecycle::Completed => CommandExit::Success,
+            TaskLifecycle::Failed if has_invalid_rows => return Ok(()),
             TaskLifecycle::Failed if history.failure_count(task) > job.retries => CommandExit::Failure,
             TaskLifecycle::Cancelled => return Ok(()),
             _ => return Err((OracleRule::Result, format!("it failed only {} times", history.failure_count(task)))),
@@ -108,10 +113,8 @@ impl Oracle {
     /// Checks the number of completed tasks that `titan status` reported.
     pub(crate) fn check_status(&self, completed_count: u64) {
         let history = lock(&self.history);
-        let may_count_as_completed = |task: &TaskId| {
-            self.scenario.job_plan(*task).kind == JobKind::Service
-                || history.executions_of(*task).any(|execution| execution.exit == Some(CommandExit::Success))
-        };
+        let may_count_as_completed =
+            |task: &TaskId| self.scenario.job_plan(*task).kind == JobKind::Service || history.has_succeeded(*task);
         let succeeded_count = self.tasks().filter(may_count_as_completed).count();
         if completed_count > succeeded_count as u64 {
             self.fail(
@@ -142,18 +145,26 @@ impl Oracle {
         let cancel_requested_at = history.cancel_requested_at.filter(|_| is_batch_cancelled);
         let state_of = |task| history.deliveries.get(&task).map(|delivery| delivery.state);
         for (job_index, job) in self.scenario.jobs.iter().enumerate().filter(|(_, job)| job.kind != JobKind::Service) {
-            let is_dependency_unmet = job.dependency.is_some_and(|dependency| {
-                self.scenario.jobs[dependency].kind != JobKind::Service
-                    && self.tasks_of(dependency).any(|task| state_of(task) != Some(TaskLifecycle::Completed))
-            });
+            let lacks_upstream_rows =
+                job.dependency.is_some_and(|dependency| self.reason_for_unread_rows(&history, dependency).is_some());
+            let is_dependency_unmet = |task| {
+                lacks_upstream_rows
+                    || self.predecessors(task).any(|upstream| state_of(upstream) != Some(TaskLifecycle::Completed))
+            };
             // Adding values is atomic. A manager that cannot commit the request reports the added tasks as cancelled.
             let initial_task_count = job.tasks.len() - job.added_task_count;
             let has_run = |task| state_of(task).is_some_and(|state| state != TaskLifecycle::Cancelled);
             let were_values_added =
                 history.controls.has_added_values || self.tasks_of(job_index).skip(initial_task_count).any(has_run);
-            for task in
-                self.tasks_of(job_index).take(if were_values_added { job.tasks.len() } else { initial_task_count })
-            {
+            let task_count = match self.reason_for_unread_rows(&history, job_index) {
+                Some(reason) => {
+                    self.count_event(format!("fan-out: no rows, because {reason}"));
+                    1
+                }
+                None if were_values_added => job.tasks.len(),
+                None => initial_task_count,
+            };
+            for task in self.tasks_of(job_index).take(task_count) {
                 let has_success_acked_before = |cutoff| {
                     history.executions_of(task).any(|execution| {
                         execution.exit == Some(CommandExit::Success)
@@ -165,7 +176,7 @@ impl Oracle {
                     (Some(TaskLifecycle::Completed | TaskLifecycle::Failed), _) => true,
                     (Some(TaskLifecycle::Cancelled), _) if history.controls.may_be_cancelled(task) => true,
                     (_, None) if self.may_have_halted(&history) => !has_success_acked_before(Instant::now()),
-                    (state, None) => state.is_some() && is_dependency_unmet,
+                    (state, None) => state.is_some() && is_dependency_unmet(task),
                     (_, Some(requested_at)) => !has_success_acked_before(requested_at),
                 };
                 if !is_accounted_for {

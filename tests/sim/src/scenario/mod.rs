@@ -7,17 +7,20 @@
 //! - `absences` adds sleeps of the local machine, long tasks with growing leases, shutdowns and a bad host.
 //! - `differential` generates timing-independent batches on healthy hosts. Each one runs with and without manager
 //!   changes (resume, detach or failover), so that the results can be compared.
+//! - `fan_out` gives any of these scenarios a pipeline whose rows are read at run time. It has its own range of seeds.
 //!
 //! Regression tests store their scenarios as JSON, so the generator can change. A new field needs a default.
 
 mod absences;
 mod differential;
+pub(crate) mod fan_out;
 mod features;
 
 use std::fmt;
 use std::time::Duration;
 
 pub(crate) use differential::{PlannedChange, PlannedChangeKind};
+use fan_out::{FIRST_FAN_OUT_SEED, RowSource};
 use serde::{Deserialize, Serialize};
 use titan_manager::HaltPolicy;
 use titan_proto::id::{JobId, TaskId};
@@ -88,6 +91,9 @@ pub struct SimScenario {
     /// Whether stdout is a pipe that is often full.
     pub(crate) has_slow_reader: bool,
     pub(crate) jobs: Vec<JobPlan>,
+    /// Set if the jobs form a pipeline that fans out at run time.
+    #[serde(default)]
+    pub(crate) row_source: Option<RowSource>,
     /// Steps with their time offsets from the start of the simulation. The first step submits the batch.
     pub(crate) schedule: Vec<(Duration, ScheduleStep)>,
     /// If there are any manager changes, the batch also runs without them, and both runs must produce the same results.
@@ -297,6 +303,15 @@ impl SimScenario {
     /// Generates the scenario of a seed.
     pub fn generate(seed: u64) -> Self {
         let rng = &mut SeededRng::new(seed).fork();
+        let mut scenario = Self::generate_static(seed, rng);
+        if seed >= FIRST_FAN_OUT_SEED {
+            scenario.add_fan_out(rng);
+        }
+        scenario
+    }
+
+    /// Generates a scenario in which no job fans out yet.
+    fn generate_static(seed: u64, rng: &mut SeededRng) -> Self {
         let family = FAMILIES[(seed % FAMILIES.len() as u64) as usize];
         let host_count = if family != ScenarioFamily::Plain && rng.percent_chance(12) {
             5
@@ -305,14 +320,22 @@ impl SimScenario {
         };
         let local_slots = rng.pick(&[0, 0, 0, 1]);
         let slots: Vec<u32> = [local_slots].into_iter().chain((0..host_count).map(|_| rng.pick(&[1, 1, 2]))).collect();
-        let has_only_services = family != ScenarioFamily::Differential && rng.percent_chance(12);
-        let mut jobs = if has_only_services { generate_services(rng) } else { generate_jobs(rng, slots.iter().sum()) };
+        let is_pipeline = seed >= FIRST_FAN_OUT_SEED;
+        let has_only_services = !is_pipeline && family != ScenarioFamily::Differential && rng.percent_chance(12);
+        let mut jobs = if is_pipeline {
+            fan_out::generate_jobs(rng)
+        } else if has_only_services {
+            generate_services(rng)
+        } else {
+            generate_jobs(rng, slots.iter().sum())
+        };
         // In some scenarios, tasks print nothing. Draw from a clone, so that this decision does not affect later draws.
         if rng.clone().fork().percent_chance(20) {
             jobs.iter_mut().flat_map(|job| &mut job.tasks).for_each(|task| task.output_bytes = 0);
         }
         let mut scenario = Self {
             seed,
+            row_source: None,
             spare_host: None,
             max_lease: None,
             bad_host: None,
@@ -588,6 +611,9 @@ impl fmt::Display for SimScenario {
                 "  job {index}: {task_count} x {kind:?}, {source:?}, {retries} retries, after {dependency:?}"
             )?;
             writeln!(formatter, "    retry wait {retry_wait:?}, {files:?}")?;
+        }
+        if let Some(source) = self.row_source {
+            writeln!(formatter, "  rows from {source:?}")?;
         }
         self.manager_changes.iter().try_for_each(|change| writeln!(formatter, "  {change:?}"))?;
         self.schedule
