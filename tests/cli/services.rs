@@ -260,7 +260,7 @@ command = ["x", "{port.sql}"]
         "invalid value 'SIGTERMINATE' for stop: unsupported stop signal",
         "unknown key 'image' in [[service]]",
         "unknown service 'bd'",
-        "'db' is a service, so 'each' and 'when' do not apply",
+        "'db' is a service, so 'by', 'each' and 'when' do not apply",
         "its outputs are downloaded when it stops, and it stops only after this job finishes",
         "'d-b' and 'd_b' would use the same environment variable names",
         "'{service.' is not available in setup",

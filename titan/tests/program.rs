@@ -327,20 +327,21 @@ fn batch_file_respects_dependencies_and_retries_failures(dir: &Path) {
     // The second task of the job `part` fails until the file `fixed` exists.
     let text = format!(
         r#"
+        vars = {{ last = 0 }}
         [[job]]
         name = "part"
-        array = {{ n = [1, 2] }}
+        array = {{ n = [1, "{{last}}"] }}
         shell = "test {{n}} = 1 -o -e {}/fixed && echo {{n}} > part-{{n}}"
         outputs = ["part-{{n}}"]
         [[job]]
         name = "sum"
         inputs = [{{ job = "part" }}]
-        shell = "cat part-* > all"
+        shell = "cat part-* > $TARGET"
         outputs = ["all"]
         "#,
         dir.display()
     );
-    let mut run = batch_file(&text, dir).start(&Cluster::local()).unwrap();
+    let mut run = batch_file(&text, dir).set("last", 2).env("TARGET", "all").start(&Cluster::local()).unwrap();
     let task = |job: &str, index, status| (job.to_owned(), index, status);
     assert_eq!(
         sorted_statuses(&mut run),

@@ -1,6 +1,8 @@
 //! Builds a batch from a batch file.
 
+use std::ffi::{OsStr, OsString};
 use std::fs;
+use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::Path;
 
 use titan_config::Error;
@@ -9,32 +11,48 @@ use titan_engine::tasks::kernel_array::{KernelArray, KernelJobError};
 use titan_spec::batch::job::EnvVar;
 use titan_spec::batch::{Batch, BatchFileInfo, BatchKind, RunSpec};
 use titan_spec::batch_file::{self, BatchFileContext, JobEntry, only};
+use titan_store::BatchStore;
 
 use crate::error::LifecycleError;
+use crate::frontend::Frontend;
+use crate::related_batches;
 
 /// The batch file to load, and the options for reading it.
-#[derive(Debug)]
 pub struct BatchFileRequest<'a> {
     pub path: &'a Path,
     /// The path as the user wrote it.
     pub display_path: &'a Path,
-    /// The only job or task to run, as `JOB` or `JOB:N`.
-    pub only: Option<&'a str>,
+    pub only: Option<Selection<'a>>,
     pub context: BatchFileContext,
     /// Environment variables for all jobs and services, which override those in the file.
     pub env: Vec<EnvVar>,
 }
 
-/// Reads a batch file, and returns `batch` with the file's name, root directory and jobs, and any warnings.
-pub fn load(batch: Batch, request: &BatchFileRequest<'_>) -> Result<(Batch, Vec<String>), LifecycleError> {
+/// The only job or task to run.
+#[derive(Clone, Copy)]
+pub struct Selection<'a> {
+    /// `JOB` or `JOB:N`.
+    pub job_or_task: &'a str,
+    /// Where the earlier runs of the other jobs are stored. See [`StartOptions::batch_dir`](crate::StartOptions).
+    pub batch_dir: Option<&'a Path>,
+    pub frontend: &'a dyn Frontend,
+}
+
+/// Reads a batch file, and returns `batch` with the file's name, root directory and jobs.
+pub fn load(batch: Batch, request: &BatchFileRequest<'_>) -> Result<Batch, LifecycleError> {
     let mut file = batch_file::read(request.path, &request.context)?;
     let variables = request.context.variables.iter().map(|(name, value)| format!("--set={name}={value}"));
-    // The values of environment variables may be passwords, so a suggested command takes them from its environment.
-    let env = request.env.iter().map(|variable| format!("--env={}", String::from_utf8_lossy(&variable.name)));
+    let env = request.env.iter().map(env_argument);
     let file_info =
         BatchFileInfo { arguments: variables.chain(env).collect(), ..file.info(request.path, request.display_path) };
-    if let Some(job_or_task) = request.only {
-        file = only::select(file, job_or_task).map_err(Error::from)?;
+    let batch = Batch { name: file.name.clone(), kind: BatchKind::File(file_info), ..batch };
+    if let Some(Selection { job_or_task, batch_dir, frontend }) = request.only {
+        let last_run =
+            |job: &str| related_batches::last_run(&batch, job, &BatchStore::locate(batch_dir).ok()?, frontend);
+        file = only::select(file, job_or_task, &last_run).map_err(Error::from)?;
+        for warning in &file.warnings {
+            frontend.warn_about(&batch, warning);
+        }
     }
     let root = fs::canonicalize(&file.base_dir)
         .map_err(|source| LifecycleError::BaseDirMissing { path: file.base_dir.clone(), source })?;
@@ -51,6 +69,16 @@ pub fn load(batch: Batch, request: &BatchFileRequest<'_>) -> Result<(Batch, Vec<
         job.env.extend_from_slice(&request.env);
         jobs.push(job);
     }
-    let file = file.into_result(errors)?;
-    Ok((Batch { name: file.name, kind: BatchKind::File(file_info), root, jobs, ..batch }, file.warnings))
+    file.into_result(errors)?;
+    Ok(Batch { root, jobs, ..batch })
+}
+
+/// Returns the argument that sets a variable. A value from the environment may be a password, so it is not spelled out.
+fn env_argument(EnvVar { name, value }: &EnvVar) -> String {
+    let (name, value) = (OsStr::from_bytes(name), OsString::from_vec(value.expand_text(&[], 1)));
+    if std::env::var_os(name).as_ref() == Some(&value) {
+        format!("--env={}", name.display())
+    } else {
+        format!("--env={}={}", name.display(), value.display())
+    }
 }

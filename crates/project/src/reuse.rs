@@ -4,42 +4,40 @@
 //! Tasks are matched by *identity*: a hash of the command, the environment, stdin, the input contents and the declared
 //! outputs. If several tasks have the same identity, each earlier result is reused at most once.
 //!
-//! The identity does not cover undeclared inputs or side effects. Two rules compensate for that:
+//! The identity does not cover undeclared inputs or side effects. Three rules compensate for that:
 //!
+//! - A result is not reused once the task has run with another identity, even if that left the outputs as they were.
 //! - If a task wrote no files, its result is reused only from the newest batch that ran the task.
 //! - If a task waits for another without receiving its files, its result is reused only if it is the newer one.
 
+mod earlier;
 mod signature;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 
 use titan_fs::{UMASK, parent_dir};
-use titan_manager::TaskLifecycle;
 use titan_manager::journal::{
     CommittedContent, CommittedFile, FileAttributes, OutputCaveat, OutputNote, OutputNoteKind, TaskFingerprint,
     TaskIdentity,
 };
 use titan_platform::sync::lock;
-use titan_proto::files::{BlobId, parent_dirs};
-use titan_proto::id::{JobId, TaskId};
+use titan_proto::files::BlobId;
+use titan_proto::id::TaskId;
 use titan_spec::batch::Batch;
 use titan_spec::order::{PartnerKey, TaskOrder};
 use titan_spec::paths::path_from_bytes;
 use titan_store::StoredBatch;
 use titan_store::hash::hash_file;
-use titan_store::history::{BatchHistory, HistoryReader, TaskView};
 use titan_store::versions::VersionStore;
 
 use crate::files::contents::content_at;
 use crate::files::{SharedVersionIndex, listing};
 use crate::snapshot::{BatchOutputs, InputSnapshot};
+use earlier::EarlierResults;
 pub use signature::{RerunReason, TaskSignature, short_hash};
-
-/// Maximum number of earlier batches that are searched.
-const MAX_BATCHES: usize = 20;
 
 /// An output file of a reused task.
 #[derive(Debug, Clone)]
@@ -69,23 +67,13 @@ pub struct ReusedResult {
 #[derive(Debug, Clone, Default)]
 pub struct ReuseCache(Option<Arc<Mutex<ReuseState>>>);
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct ReuseState {
     /// The project directory.
     root: PathBuf,
-    /// The results that have not been reused yet, by task identity.
-    candidates: BTreeMap<TaskIdentity, Vec<Arc<ReusedResult>>>,
+    earlier: EarlierResults,
     /// The results of reused tasks that have not been committed yet. [`ReuseCache::take_pending_result`] removes them.
     pending_results: BTreeMap<TaskId, ReusedResult>,
-    /// The directory of each earlier batch, and the paths and hashes of the files that the batch wrote. The current
-    /// batch is appended with no outputs, so that its directory is searched for saved copies too.
-    outputs_by_batch_dir: Vec<(PathBuf, BatchOutputs)>,
-    /// The modes and modification times that earlier tasks gave each path. Any other values were set by the user.
-    attributes_by_path: BTreeMap<Vec<u8>, Vec<FileAttributes>>,
-    /// The fingerprint of the latest task with each job name and key, and whether that task completed.
-    fingerprints: BTreeMap<(String, u64), (TaskFingerprint, bool)>,
-    /// The command and environment parts of the fingerprints of all completed tasks.
-    definitions: BTreeSet<Option<(u32, u32)>>,
     /// When the result of each reused task was made. All other tasks count as running now, including those that a
     /// previous process has finished.
     ran_at_ms: BTreeMap<TaskId, u64>,
@@ -96,67 +84,8 @@ struct ReuseState {
 impl ReuseCache {
     /// Loads the results that `batches`, ordered newest first, have committed under `root`.
     pub fn from_batches<'b>(batches: impl Iterator<Item = &'b StoredBatch>, root: &Path) -> Self {
-        let mut candidates: BTreeMap<TaskIdentity, Vec<Arc<ReusedResult>>> = BTreeMap::new();
-        // The tasks that newer batches have run, by job name. The loop visits the batches newest first.
-        let mut newer_task_indices_by_job: BTreeMap<String, BTreeSet<u32>> = BTreeMap::new();
-        let mut outputs_by_batch_dir = Vec::new();
-        let mut attributes_by_path: BTreeMap<Vec<u8>, Vec<FileAttributes>> = BTreeMap::new();
-        let mut fingerprints = BTreeMap::new();
-        let mut definitions = BTreeSet::new();
-        for batch in batches.take(MAX_BATCHES) {
-            let mut reader = HistoryReader::new(&batch.path, None);
-            // A read error only means that fewer results are reused.
-            let _ = reader.catch_up();
-            let history = reader.history;
-            let mut batch_candidates: BTreeMap<TaskIdentity, Vec<Arc<ReusedResult>>> = BTreeMap::new();
-            for (task, identity, result) in reusable_results(&history) {
-                let newer_task_indices = newer_task_indices_by_job.get(job_name(&history, task.job));
-                if !result.files.is_empty() || newer_task_indices.is_none_or(|indices| !indices.contains(&task.index)) {
-                    batch_candidates.entry(identity).or_default().push(result);
-                }
-            }
-            let mut outputs = BatchOutputs::new();
-            for task in history.tasks() {
-                for file in task.committed_files() {
-                    if !file.content.is_unchanged() && file.content != CommittedContent::Deleted {
-                        outputs.extend(parent_dirs(&file.path).map(|parent| (parent.to_vec(), None)));
-                        outputs.insert((file.path.clone(), file.content.blob()));
-                    }
-                }
-                for (path, attributes) in written_attributes(task) {
-                    attributes_by_path.entry(path.to_vec()).or_default().push(attributes);
-                }
-                if task.identity().is_some() {
-                    let name = job_name(&history, task.task.job).to_owned();
-                    let has_completed = task.state == TaskLifecycle::Completed;
-                    if let Some(fingerprint) = task.fingerprint() {
-                        fingerprints.entry((name.clone(), fingerprint.key)).or_insert((fingerprint, has_completed));
-                    }
-                    if has_completed {
-                        definitions.insert(
-                            task.fingerprint().map(|fingerprint| (fingerprint.command, fingerprint.environment)),
-                        );
-                    }
-                    newer_task_indices_by_job.entry(name).or_default().insert(task.task.index);
-                }
-            }
-            outputs_by_batch_dir.push((batch.path.clone(), outputs));
-            // The newest batch with a given identity takes precedence.
-            batch_candidates.into_iter().for_each(|(identity, results)| {
-                candidates.entry(identity).or_insert(results);
-            });
-        }
-        Self(Some(Arc::new(Mutex::new(ReuseState {
-            root: root.to_owned(),
-            candidates,
-            pending_results: BTreeMap::new(),
-            outputs_by_batch_dir,
-            attributes_by_path,
-            definitions,
-            fingerprints,
-            ran_at_ms: BTreeMap::new(),
-            partners_ran_at_ms: BTreeMap::new(),
-        }))))
+        let earlier = EarlierResults::load(batches);
+        Self(Some(Arc::new(Mutex::new(ReuseState { root: root.to_owned(), earlier, ..ReuseState::default() }))))
     }
 
     /// Registers the current batch, which is stored in `batch_dir`.
@@ -167,9 +96,9 @@ impl ReuseCache {
     pub fn register_current_batch(&self, batch: &Batch, batch_dir: &Path, snapshot: Option<&mut InputSnapshot>) {
         let Some(mut state) = self.0.as_deref().map(lock) else { return };
         if let Some(snapshot) = snapshot {
-            snapshot.add_identity_aliases(batch, &state.outputs_by_batch_dir);
+            snapshot.add_identity_aliases(batch, &state.earlier.outputs_by_batch_dir);
         }
-        state.outputs_by_batch_dir.push((batch_dir.to_owned(), BatchOutputs::new()));
+        state.earlier.outputs_by_batch_dir.push((batch_dir.to_owned(), BatchOutputs::new()));
     }
 
     /// Tries to reuse an earlier result for a task whose dependencies have finished. Returns when that result was made.
@@ -183,7 +112,7 @@ impl ReuseCache {
         state.ran_at_ms.remove(&task);
         let mut reason = None;
         for &(identity, not_before_ms) in &signature.identities {
-            let candidates = state.candidates.get_mut(&TaskIdentity::from_sha256(identity));
+            let candidates = state.earlier.candidates.get_mut(&TaskIdentity::from_sha256(identity));
             let Some(result) =
                 candidates.and_then(|results| results.pop_if(|result| result.ran_at_ms >= not_before_ms))
             else {
@@ -210,8 +139,9 @@ impl ReuseCache {
         let state = lock(self.0.as_ref()?);
         // An older task with the same definition may still match. One from before batch format 5 has no fingerprint.
         let TaskFingerprint { command, environment, .. } = signature.fingerprint;
-        let may_match =
-            [None, Some((command, environment))].iter().any(|definition| state.definitions.contains(definition));
+        let may_match = [None, Some((command, environment))]
+            .iter()
+            .any(|definition| state.earlier.definitions.contains(definition));
         state.compare(job_name, signature.fingerprint).filter(|reason| !may_match && *reason != RerunReason::Files)
     }
 
@@ -276,7 +206,7 @@ impl ReuseState {
 
     /// Returns how a task differs from the latest one with its key.
     fn compare(&self, job_name: &str, fingerprint: TaskFingerprint) -> Option<RerunReason> {
-        Some(match self.fingerprints.get(&(job_name.to_owned(), fingerprint.key)) {
+        Some(match self.earlier.fingerprints.get(&(job_name.to_owned(), fingerprint.key)) {
             None => RerunReason::NoResult,
             Some((earlier, _)) if earlier.command != fingerprint.command => RerunReason::Command,
             Some((earlier, _)) if earlier.environment != fingerprint.environment => RerunReason::Environment,
@@ -323,7 +253,7 @@ impl ReuseState {
     ) -> Option<ReusedFile> {
         let current_blob = hash_file(&path).ok()?;
         let current_attributes = listing::file_attributes(&path.metadata().ok()?);
-        let attributes_set_by_tasks = self.attributes_by_path.get(&file.path).map_or(&[][..], Vec::as_slice);
+        let attributes_set_by_tasks = self.earlier.attributes_by_path.get(&file.path).map_or(&[][..], Vec::as_slice);
         let mut attributes = attributes.filter(|_| !path.is_symlink()).unwrap_or(current_attributes);
         // Do not restore permissions that the umask forbids, unless the file already has them.
         attributes.mode &= !*UMASK | current_attributes.mode;
@@ -339,15 +269,19 @@ impl ReuseState {
             attributes.mtime_ns = current_attributes.mtime_ns;
         }
         let was_written_by_earlier_batch = || {
-            self.outputs_by_batch_dir
+            self.earlier
+                .outputs_by_batch_dir
                 .iter()
                 .any(|(_, outputs)| outputs.contains(&(file.path.clone(), Some(current_blob))))
         };
         let restore_from = if current_blob == expected_blob {
             (attributes != current_attributes).then_some(path)
         } else if was_written_by_earlier_batch() && !path.is_symlink() {
-            let mut stored_paths =
-                self.outputs_by_batch_dir.iter().map(|(batch_dir, _)| VersionStore::new(batch_dir).path(expected_blob));
+            let mut stored_paths = self
+                .earlier
+                .outputs_by_batch_dir
+                .iter()
+                .map(|(batch_dir, _)| VersionStore::new(batch_dir).path(expected_blob));
             Some(stored_paths.find(|stored_path| hash_file(stored_path).is_ok_and(|hash| hash == expected_blob))?)
         } else {
             return None;
@@ -355,70 +289,3 @@ impl ReuseState {
         Some(ReusedFile { file: file.clone(), attributes: Some(attributes), restore_from })
     }
 }
-
-fn job_name(history: &BatchHistory, job: JobId) -> &str {
-    history.jobs.get(job.0 as usize).map_or("", |job| &job.name)
-}
-
-/// Returns the attributes with which a task wrote its outputs, by path.
-fn written_attributes<'a>(task: TaskView<'a>) -> BTreeMap<&'a [u8], FileAttributes> {
-    let attributes = |note: &'a OutputNote| match note.kind {
-        OutputNoteKind::Attributes(attributes) => Some((&note.path[..], attributes)),
-        _ => None,
-    };
-    task.output_notes().iter().filter_map(attributes).collect()
-}
-
-/// Returns `true` if the task has completed, and all its outputs are at their own paths in the project. A conflict, for
-/// example, causes an output to be saved under another name.
-fn is_reusable(task: &TaskView<'_>) -> bool {
-    let is_in_place =
-        |note: &OutputNote| matches!(note.kind, OutputNoteKind::Attributes(_) | OutputNoteKind::Caveat(_));
-    task.state == TaskLifecycle::Completed && task.output_notes().iter().all(is_in_place)
-}
-
-/// Returns the identity and result of each task whose entire group is reusable.
-///
-/// A *group* consists of `group_size` consecutive tasks of a job, such as the tiles of one image. They share one
-/// result, which contains the files of all of them.
-fn reusable_results(history: &BatchHistory) -> Vec<(TaskId, TaskIdentity, Arc<ReusedResult>)> {
-    let group_size = |job: JobId| history.jobs.get(job.0 as usize).map_or(1, |job| job.group_size.max(1));
-    let mut groups: BTreeMap<(JobId, u32), Vec<TaskView<'_>>> = BTreeMap::new();
-    for view in history.tasks().filter(|view| view.identity().is_some()) {
-        groups.entry((view.task.job, view.task.index / group_size(view.task.job))).or_default().push(view);
-    }
-    let mut results = Vec::new();
-    for ((job, _), tasks) in groups {
-        if tasks.len() as u32 == group_size(job) && tasks.iter().all(is_reusable) {
-            let result = Arc::new(ReusedResult::of_group(&tasks));
-            results.extend(tasks.iter().filter_map(|view| Some((view.task, view.identity()?, Arc::clone(&result)))));
-        }
-    }
-    results
-}
-
-impl ReusedResult {
-    fn of_group(tasks: &[TaskView<'_>]) -> Self {
-        let ran_at_ms = tasks.iter().filter_map(TaskView::ran_at_ms).max().unwrap_or(0);
-        let mut result = Self { files: Vec::new(), caveats: Vec::new(), ran_at_ms };
-        for task in tasks {
-            let attributes_by_path = written_attributes(*task);
-            for file in task.committed_files() {
-                let attributes = attributes_by_path.get(&file.path[..]).copied();
-                result.files.push(ReusedFile { file: file.clone(), attributes, restore_from: None });
-            }
-            for note in task.output_notes() {
-                if let OutputNoteKind::Caveat(
-                    caveat @ (OutputCaveat::Deleted | OutputCaveat::NotWritten | OutputCaveat::MayMatchOldFiles),
-                ) = note.kind
-                {
-                    result.caveats.push((note.path.clone(), caveat));
-                }
-            }
-        }
-        result
-    }
-}
-
-#[cfg(test)]
-mod tests;

@@ -185,4 +185,23 @@ mod tests {
             assert_eq!(String::from_utf8(matches).unwrap(), sh(&format!("echo {pattern}")).trim(), "{pattern}");
         }
     }
+
+    #[test]
+    fn unreadable_directory_is_named() {
+        struct Locked;
+        impl FileTree for Locked {
+            fn list(&self, dir: &[u8]) -> io::Result<Vec<(Vec<u8>, bool)>> {
+                if dir.is_empty() { Ok(vec![(b"locked".to_vec(), true)]) } else { Err(Errno::ACCESS.into()) }
+            }
+            fn is_dir(&self, _: &[u8]) -> io::Result<bool> {
+                Err(Errno::ACCESS.into())
+            }
+            fn open(&self, _: &[u8]) -> io::Result<fs::File> {
+                Err(Errno::ACCESS.into())
+            }
+        }
+        for pattern in ["**/*.csv", "*/*.csv", "*/a.csv"] {
+            assert_eq!(expand(&Locked, pattern.as_bytes()).unwrap_err().path, b"locked/");
+        }
+    }
 }

@@ -47,20 +47,25 @@ pub fn format_explanation(batch_dir: &Path, explanation: &Explanation) -> String
 /// Returns the command line that runs a part of a batch file again, on the same hosts and in the same store.
 /// `job_or_task` is `JOB` or `JOB:N`. Returns `None` unless the batch comes from a batch file.
 pub fn rerun_command(batch_dir: &Path, batch: &Batch, job_or_task: &str) -> Option<String> {
-    let command = store_command(parent_dir(batch_dir), "batch") + &rerun_arguments(batch, job_or_task)?;
+    let command = store_command(parent_dir(batch_dir), "batch") + &rerun_arguments(batch, job_or_task, str::to_owned)?;
     Some(in_working_dir(batch, &command))
 }
 
 /// Like [`rerun_command`], for a reader whose current directory and store are unknown.
 pub fn standalone_rerun_command(batch: &Batch, job_or_task: &str) -> Option<String> {
-    let arguments = rerun_arguments(batch, job_or_task)?;
+    // The reader may be someone else, and the value of an environment variable may be a password.
+    let redact = |arg: &str| match arg.strip_prefix("--env=").and_then(|assignment| assignment.split_once('=')) {
+        Some((name, _)) => format!("--env={name}=…"),
+        None => arg.to_owned(),
+    };
+    let arguments = rerun_arguments(batch, job_or_task, redact)?;
     Some(format!("cd {} && titan batch{arguments}", quote_path_for_message(&batch.working_dir)))
 }
 
-fn rerun_arguments(batch: &Batch, job_or_task: &str) -> Option<String> {
+fn rerun_arguments(batch: &Batch, job_or_task: &str, format_argument: fn(&str) -> String) -> Option<String> {
     let BatchKind::File(file) = &batch.kind else { return None };
     let arguments: String =
-        file.arguments.iter().map(|arg| format!(" {}", quote_for_message(arg.as_bytes()))).collect();
+        file.arguments.iter().map(|arg| format!(" {}", quote_for_message(format_argument(arg).as_bytes()))).collect();
     Some(format!(
         "{}{arguments} --only {} {}",
         batch.host_request.as_ref().map(StoredHostRequest::format_options).unwrap_or_default(),

@@ -9,6 +9,7 @@ use titan_engine::tasks::command;
 use titan_engine::tasks::spec::workdir;
 use titan_project::files::listing;
 use titan_project::files::listing::InputFileKind;
+use titan_project::files::output_catalog::OutputCatalog;
 use titan_project::python::LocalVenv;
 use titan_project::snapshot::list_shared_inputs;
 use titan_proto::command::TaskWorkdir;
@@ -87,7 +88,11 @@ fn path_hint(batch: &Batch, job: &Job, example: &FailureExample) -> Option<Strin
         !matches.is_empty() && !matches.iter().any(|path| uploaded_paths.contains(&path[..]))
     };
     if let Some(path) = normalized_candidates().find(is_not_uploaded) {
-        return Some(not_uploaded_hint(batch, job, path));
+        // The task got all that these jobs have produced in this run, so the local files are from another one.
+        let producers =
+            OutputCatalog::new(&batch.jobs, &batch.root).producers(local_matches(&batch.root, path).first()?);
+        let is_old_output = job.input_jobs().any(|job| producers.contains(&job));
+        return (!is_old_output).then(|| not_uploaded_hint(batch, job, path));
     }
 
     // Otherwise, the task may have tried to write an output into a directory that exists only locally.

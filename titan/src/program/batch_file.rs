@@ -92,8 +92,7 @@ impl BatchFile {
             context: BatchFileContext { variables: self.variables, ..BatchFileContext::for_cluster(cluster) },
             env: self.env,
         };
-        // Only selecting one job causes warnings.
-        let (batch, _) = batch_file::load(batch, &request).map_err(BatchError)?;
+        let batch = batch_file::load(batch, &request).map_err(BatchError)?;
         BatchRunner::create(batch, self.batch_dir.as_deref(), EngineOptions::default()).map_err(BatchError)
     }
 }

@@ -3,16 +3,22 @@
 //!
 //! Before an attempt of a command is sent to its agent, it is *staged*: its input files are listed and hashed.
 
+use std::time::Duration;
+
 use titan_manager::journal::{JournalEntry, TimelineEvent};
 use titan_manager::{ManagerEffect, ManagerEvent, ManagerRecord, ManagerReport, TaskLifecycle, TaskOutcome, WorkerId};
 use titan_project::files::check::OutputCheck;
 use titan_project::reuse::TaskSignature;
 use titan_proto::id::{AttemptId, TaskId};
 use titan_proto::message::{AttemptOutcome, ResultSummary, TaskPayload, ToAgent, ToManager};
+use tokio::time::Instant;
 
 use super::messages::WorkerCommand;
 use super::staging::{PreparedStart, StagedAttempt, StagingRequest};
 use super::{BatchDriver, WorkerHandle};
+
+/// How long staged attempts are dispatched before the event loop attends to its other inputs.
+const MAX_DISPATCH_TIME: Duration = Duration::from_millis(2);
 
 impl BatchDriver<'_> {
     pub(super) fn apply_effect(&mut self, effect: ManagerEffect) {
@@ -71,12 +77,18 @@ impl BatchDriver<'_> {
         }
     }
 
-    /// Dispatches an attempt whose staging has finished, unless the attempt was withdrawn in the meantime.
-    pub(super) fn on_staged(&mut self, staged: StagedAttempt) {
-        // `withdraw` returns true if the attempt was still pending.
-        if self.staging.withdraw(staged.attempt) {
-            self.dispatch_staged(staged);
-            self.apply_ready_effects(self.core.clock.now());
+    /// Dispatches `first` and the other attempts whose staging has finished, unless they were withdrawn in the meantime.
+    /// They then share one write to the journal.
+    pub(super) fn on_staged(&mut self, first: StagedAttempt) {
+        let started_at = Instant::now();
+        let mut next = Some(first);
+        while let Some(staged) = next {
+            // `withdraw` returns true if the attempt was still pending.
+            if self.staging.withdraw(staged.attempt) {
+                self.dispatch_staged(staged);
+                self.apply_ready_effects(self.core.clock.now());
+            }
+            next = (started_at.elapsed() < MAX_DISPATCH_TIME).then(|| self.staging.try_next()).flatten();
         }
     }
 

@@ -5,6 +5,7 @@
 //! batches.
 
 mod inputs;
+mod read_queue;
 
 use std::collections::BTreeMap;
 use std::future;
@@ -30,16 +31,18 @@ use titan_store::checkpoints::Checkpoints;
 use titan_store::dir::BatchDir;
 use titan_store::journal::{BatchJournal, RecoveryScope};
 use titan_store::versions::VersionStore;
-use titan_system::{System, boxed, run_blocking};
-use tokio::sync::{Semaphore, mpsc, oneshot};
+use titan_system::boxed;
+use tokio::sync::{mpsc, oneshot};
 
 use crate::tasks::rows::{self, FanOutError};
 use crate::tasks::{JobTasks, TaskError};
 use inputs::InputSources;
+use read_queue::ReadQueue;
 
 /// Tracks the attempts that are being staged.
 pub(crate) struct TaskStaging {
     context: Arc<StagingContext>,
+    reads: ReadQueue,
     /// Attempts that have not been sent to their workers yet.
     pending: BTreeMap<AttemptId, WorkerId>,
     staged_rx: mpsc::UnboundedReceiver<StagedAttempt>,
@@ -50,7 +53,6 @@ pub(crate) struct TaskStaging {
 }
 
 struct StagingContext {
-    system: Arc<dyn System>,
     project_root: PathBuf,
     batch_dir: PathBuf,
     /// The snapshot of the inputs that all tasks of a job share, or the error from opening it.
@@ -67,9 +69,7 @@ struct StagingContext {
     /// Whether the project is the copy that the leader of a detached batch has.
     is_leader: bool,
     /// `None` unless the batch comes from a batch file.
-    provenance: Option<Arc<ProvenanceCheck>>,
-    /// Limits how many threads read files at once.
-    read_permits: Semaphore,
+    provenance: Option<ProvenanceCheck>,
     /// Cached listings of the inputs that all tasks of a job share, keyed by the job and by whether the agent is local.
     shared_listings: Mutex<BTreeMap<(JobId, bool), Arc<InputListing>>>,
 }
@@ -135,11 +135,10 @@ impl TaskStaging {
             project_root: batch.root.clone(),
             is_leader: directory.journal().recovery_scope() != RecoveryScope::SameMachine,
             provenance: matches!(batch.kind, BatchKind::File(_))
-                .then(|| Arc::new(ProvenanceCheck::new(batch, committed_outputs.clone()))),
+                .then(|| ProvenanceCheck::new(batch, committed_outputs.clone())),
             hasher: InputHasher::new(VersionStore::new(directory.path()), always_hash_inputs),
             split_cache: SplitCache::default(),
             batch_dir: directory.path().to_owned(),
-            system: Arc::clone(directory.system()),
             references_project_files: snapshot
                 .as_ref()
                 .is_ok_and(|snapshot| snapshot.uncopied_files().next().is_some()),
@@ -147,11 +146,11 @@ impl TaskStaging {
             checkpoints: Checkpoints::new(directory.path()),
             committed_outputs,
             journal: directory.journal().clone(),
-            read_permits: Semaphore::new(titan_platform::machine::cores().max(1) as usize),
             shared_listings: Mutex::default(),
         };
         Self {
             context: Arc::new(context),
+            reads: ReadQueue::new(Arc::clone(directory.system()), titan_platform::machine::cores().max(1)),
             pending: BTreeMap::new(),
             staged_rx,
             staged_tx,
@@ -193,12 +192,15 @@ impl TaskStaging {
         let context = Arc::clone(&self.context);
         let is_row_read_on_leader = context.is_leader && tasks.deferred_array().is_some();
         let is_ordered = has_single_slot || !sources.has_inputs() || sources.files.chunk.is_some();
-        self.spawn(attempt, worker, is_ordered, async move {
-            let prepared_start = match context.prepare(request, sources, signature.as_mut()).await {
+        let read = self.reads.run(move || {
+            let prepared_start = match context.prepare(request, sources, signature.as_mut()) {
                 Err(TaskError::Input(error)) if is_row_read_on_leader => Err(error.on_leader().into()),
                 result => result,
             };
             to_staged(signature, prepared_start)
+        });
+        self.spawn(attempt, worker, is_ordered, async move {
+            read.await.unwrap_or_else(|source| to_staged(None, Err(TaskError::ReadAborted(source))))
         });
         None
     }
@@ -206,7 +208,7 @@ impl TaskStaging {
     /// Reads the rows of a job that fans out, on a blocking thread.
     pub(crate) fn read_rows(&self, tasks: Arc<dyn JobTasks>) -> oneshot::Receiver<Result<Vec<ValueRow>, FanOutError>> {
         let context = Arc::clone(&self.context);
-        run_blocking(&*self.context.system, move || {
+        self.reads.run(move || {
             let array = tasks.deferred_array().expect("only a deferred array has rows to read");
             rows::read(array, &context.committed_outputs, &context.project_root, &context.hasher.for_task())
         })
@@ -261,6 +263,11 @@ impl TaskStaging {
     /// Waits for the next attempt whose staging has finished.
     pub(crate) async fn next(&mut self) -> StagedAttempt {
         self.staged_rx.recv().await.expect("`staged_tx` keeps the channel open")
+    }
+
+    /// Like [`Self::next`], but does not wait.
+    pub(crate) fn try_next(&mut self) -> Option<StagedAttempt> {
+        self.staged_rx.try_recv().ok()
     }
 
     /// Withdraws an attempt. Returns true if it had not been sent to its worker yet.

@@ -24,7 +24,8 @@ pub(super) fn warnings(OldFiles { inputs, axes }: &OldFiles, batch: &Batch) -> V
         let waits_for = |waiting: &JobId, other: &JobId| {
             job(waiting).dependencies.iter().any(|dependency| dependency.job == *other)
         };
-        let fix = if reader == producer || waits_for(producer, reader) {
+        let has_job_input = job(reader).sync.is_none() && job(reader).input_jobs().any(|other| other == *producer);
+        let fix = if reader == producer || has_job_input || waits_for(producer, reader) {
             "delete them, or keep inputs and outputs apart".to_owned()
         } else if job(reader).sync.is_none() {
             format!("to get only this run's files, use inputs = [{{ job = \"{name}\" }}] instead of their paths")

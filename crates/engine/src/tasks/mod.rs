@@ -64,9 +64,9 @@ pub enum TaskError {
     /// The snapshot of the batch's shared input files could not be taken.
     #[error(transparent)]
     Snapshot(Arc<InputError>),
-    /// The background read of the task's files ended without a result. `subject` is "chunk" or "inputs".
-    #[error("cannot read the task's {subject}: {source}")]
-    ReadAborted { subject: &'static str, source: RecvError },
+    /// The background read of the task's files ended without a result.
+    #[error("cannot read the task's inputs: {0}")]
+    ReadAborted(#[source] RecvError),
 }
 
 impl Diagnostic for TaskError {}

@@ -6,7 +6,7 @@ use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::{Path, PathBuf};
 
 use titan_config::cluster::Reach;
-use titan_config::templates::shell::words::named_paths;
+use titan_config::templates::shell::words::{named_paths, substitute_variables};
 use titan_manager::journal::TaskFingerprint;
 use titan_project::files::provenance::NamedPaths;
 use titan_project::reuse::{TaskSignature, short_hash};
@@ -38,6 +38,7 @@ pub(super) struct Signer {
     host_variables: BTreeMap<Vec<u8>, BTreeSet<Vec<u8>>>,
     /// Whether tasks can run on this machine, where they inherit Titan's environment.
     has_local_host: bool,
+    root: PathBuf,
     /// The project directory, escaped for a glob.
     root_pattern: PathBuf,
 }
@@ -50,11 +51,14 @@ impl Signer {
         let mut producers: BTreeSet<JobId> =
             job.dependencies.iter().map(|dependency| dependency.job).filter(is_synced_input).collect();
         producers.extend(job.input_jobs());
-        // A row is the part of those jobs' outputs that the task receives.
+        // A task gets only its row from these jobs, unless it runs in the project, where it can read anything.
         if let JobValues::Deferred(deferred) = &job.values
             && job.has_files()
         {
-            producers.extend(deferred.definition.producers());
+            let (declared, implied) =
+                job.dependencies[..deferred.implied_dependencies.end].split_at(deferred.implied_dependencies.start);
+            let is_only_implied = |upstream: &JobId| declared.iter().all(|dependency| dependency.job != *upstream);
+            producers.extend(implied.iter().map(|dependency| dependency.job).filter(is_only_implied));
         }
         let mut host_variables: BTreeMap<Vec<u8>, BTreeSet<Vec<u8>>> = BTreeMap::new();
         for (name, value) in batch.cluster.hosts.iter().flat_map(|host| &host.env) {
@@ -66,6 +70,7 @@ impl Signer {
             producers,
             host_variables,
             has_local_host: batch.cluster.hosts.iter().any(|host| host.reach == Reach::Local),
+            root: batch.root.clone(),
             root_pattern: path_from_bytes(&escape_glob(path_to_bytes(&batch.root))).to_owned(),
         }
     }
@@ -84,7 +89,11 @@ impl Signer {
         let (workdir, stdin) = (tasks.workdir(&values, number), tasks.stdin(&values, number));
         let variables = self.named_variables(job, args.iter().map(|arg| &arg.text).chain(&job.setup), number);
         let fingerprint = TaskFingerprint {
-            key: short_hash(if job.outputs.is_empty() { hash_identity(&values) } else { hash_identity(&outputs) }),
+            key: short_hash(if outputs.iter().all(|(pattern, _)| pattern.is_glob) {
+                hash_identity(&values)
+            } else {
+                hash_identity(&outputs)
+            }),
             command: short_hash(hash_identity(&(&args, &workdir, &stdin, &job.setup, &job.interpreter))) as u32,
             environment: short_hash(hash_identity(&(&env, &variables, self.services_hash))) as u32,
             files: 0,
@@ -111,22 +120,18 @@ impl Signer {
         for name in scripts.flat_map(|script| script.split(|byte| !byte.is_ascii_alphanumeric() && *byte != b'_')) {
             if name == TASK_NUMBER_VARIABLE {
                 variables.insert((name.to_vec(), number.to_string().into_bytes()));
-            } else if !name.is_empty()
-                && !SHELL_VARIABLES.contains(&name)
-                && job.env.iter().all(|variable| variable.name != name)
-            {
-                let local_value = std::env::var_os(OsStr::from_bytes(name)).filter(|_| self.has_local_host);
-                let values = self
-                    .host_variables
-                    .get(name)
-                    .into_iter()
-                    .flatten()
-                    .cloned()
-                    .chain(local_value.map(OsStringExt::into_vec));
+            } else if !name.is_empty() && job.env.iter().all(|variable| variable.name != name) {
+                let values = self.host_variables.get(name).into_iter().flatten().cloned().chain(self.local_value(name));
                 variables.extend(values.map(|value| (name.to_vec(), value)));
             }
         }
         variables
+    }
+
+    /// Returns the value of a variable that local tasks inherit.
+    fn local_value(&self, name: &[u8]) -> Option<Vec<u8>> {
+        let is_inherited = self.has_local_host && !SHELL_VARIABLES.contains(&name);
+        is_inherited.then(|| std::env::var_os(OsStr::from_bytes(name))).flatten().map(OsStringExt::into_vec)
     }
 
     pub(super) fn named_paths(&self, tasks: &CommandTasks, index: u32) -> NamedPaths {
@@ -140,8 +145,20 @@ impl Signer {
             Some(dir) => Some(path_from_bytes(&escape_glob(&dir)).to_owned()),
             None => local_dir.clone().filter(|_| !tasks.runs_in_scratch),
         };
+        let variable = |name: &[u8]| match job.env.iter().rfind(|variable| variable.name == name) {
+            Some(variable) => Some(variable.value.expand_text(&values, number)),
+            None => self.local_value(name),
+        };
         let mut paths = NamedPaths::default();
         for (texts, dir) in [(&texts[..], workdir), (job.setup.as_slice(), local_dir)] {
+            let texts: Vec<Vec<u8>> = texts.iter().map(|text| substitute_variables(text, &variable)).collect();
+            let root = path_to_bytes(&self.root);
+            if job.sync.is_none()
+                && dir.is_none()
+                && !texts.iter().any(|text| text.windows(root.len()).any(|part| part == root))
+            {
+                continue;
+            }
             for word in named_paths(texts.iter().map(Vec::as_slice)) {
                 let word = path_from_bytes(&word);
                 if job.sync.is_some() && word.is_relative() {

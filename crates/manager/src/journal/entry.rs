@@ -399,7 +399,7 @@ impl TaskIdentity {
 /// Short hashes of the parts of a [`TaskIdentity`]. They only explain why a task is not reused.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TaskFingerprint {
-    /// Recognizes the task after a change: its declared outputs, or else its values.
+    /// Recognizes the task after a change: the paths of its outputs, or else its values.
     pub key: u64,
     /// The command, its interpreter and its setup script.
     pub command: u32,

@@ -30,7 +30,7 @@ mod git;
 pub mod implied_dirs;
 pub mod listing;
 mod old_inputs;
-pub(crate) mod output_catalog;
+pub mod output_catalog;
 pub mod output_tree;
 pub mod project;
 pub mod provenance;

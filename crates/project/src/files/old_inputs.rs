@@ -5,11 +5,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
 use std::path::Path;
 
+use titan_config::templates::Template;
 use titan_manager::journal::OutputCaveat;
 use titan_proto::files::{OutputPattern, parent_dirs};
 use titan_proto::id::JobId;
 use titan_spec::batch::file_query::{FileQuery, FileQueryKind};
-use titan_spec::batch::{AxisValues, Job};
+use titan_spec::batch::{AxisValues, InputSpec, Job};
 use titan_spec::paths::path_from_bytes;
 
 use super::output_catalog::{OutputCatalog, project_path};
@@ -32,8 +33,12 @@ impl OldFiles {
         let catalog = LazyCell::new(|| OutputCatalog::new(jobs, root));
         let undeclared_outputs = LazyCell::new(|| undeclared_outputs(versions, jobs));
         for ((caveat, path), task) in &versions.caveats {
-            let producers = match caveat {
-                OutputCaveat::OldInput => catalog.producers(path),
+            let producers: Vec<JobId> = match caveat {
+                OutputCaveat::OldInput => catalog
+                    .producers(path)
+                    .into_iter()
+                    .filter(|job| !is_source(&jobs[job.0 as usize], path, root))
+                    .collect(),
                 OutputCaveat::PossiblyOldInput => {
                     let similar = file_kind(path).and_then(|kind| undeclared_outputs.get(&kind)).into_iter().flatten();
                     let writers = versions.writers(path).map(|writer| writer.job).chain(similar.copied());
@@ -58,6 +63,18 @@ impl OldFiles {
         }
         old_files
     }
+}
+
+/// Returns `true` if all tasks of a job read `path` by name, so that it only happens to resemble their outputs.
+fn is_source(job: &Job, path: &[u8], root: &Path) -> bool {
+    let inputs = job.inputs.iter().filter_map(InputSpec::path).chain(job.stdin.file());
+    let mut paths = inputs
+        .filter(|input| !input.has_placeholders())
+        .map(|input| input.expand_text(&[], 1))
+        .chain(job.shared_inputs.iter().map(|input| input.local_path.clone()))
+        .chain(job.axis_files.iter().map(|query| query.path.clone()));
+    job.outputs.iter().all(Template::has_placeholders)
+        && paths.any(|other| project_path(root, path_from_bytes(&other)) == path)
 }
 
 fn could_wait_for(versions: &VersionIndex, job: JobId, other: JobId) -> bool {

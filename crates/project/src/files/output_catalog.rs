@@ -14,13 +14,13 @@ use titan_spec::paths::{DeclaredOutput, path_from_bytes, path_to_bytes};
 const MAX_SAMPLED_ROWS: u64 = 100_000;
 
 #[derive(Debug, Default)]
-pub(crate) struct OutputCatalog {
+pub struct OutputCatalog {
     /// For the part of each pattern that has no wildcards: the rest of the pattern, which may be empty, and the job.
     patterns: BTreeMap<Vec<u8>, BTreeSet<(Vec<u8>, JobId)>>,
 }
 
 impl OutputCatalog {
-    pub(crate) fn new(jobs: &[Job], root: &Path) -> Self {
+    pub fn new(jobs: &[Job], root: &Path) -> Self {
         let mut catalog = Self::default();
         for (id, job) in (0..).map(JobId).zip(jobs).filter(|(_, job)| !job.outputs.is_empty()) {
             let Some(array) = job.values.preview() else { continue };
@@ -50,8 +50,8 @@ impl OutputCatalog {
         }
     }
 
-    /// Returns the jobs that could produce a [`project_path`].
-    pub(crate) fn producers(&self, path: &[u8]) -> BTreeSet<JobId> {
+    /// Returns the jobs that could produce a path, which is relative to the project if it is inside.
+    pub fn producers(&self, path: &[u8]) -> BTreeSet<JobId> {
         let mut jobs = BTreeSet::new();
         let project_dir = (!path.starts_with(b"/")).then_some(&b""[..]);
         for prefix in project_dir.into_iter().chain(parent_dirs(path).filter(|dir| !dir.is_empty())).chain([path]) {

@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Mutex, OnceLock};
 
 use titan_manager::journal::OutputCaveat;
 use titan_platform::sync::lock;
@@ -63,23 +63,13 @@ pub struct ProvenanceCheck {
 }
 
 /// What a task is given.
-pub struct TaskInputs {
+pub struct TaskInputs<'a> {
     pub task: TaskId,
-    pub files: TaskFiles,
+    pub files: &'a TaskFiles,
     pub named_paths: NamedPaths,
     /// See [`InputListing::unproduced_paths`].
     pub unproduced_paths: Vec<PathBuf>,
-    pub shared_listing: Option<Arc<InputListing>>,
-}
-
-impl TaskInputs {
-    /// Returns `true` if there is nothing to examine.
-    pub fn is_empty(&self) -> bool {
-        self.unproduced_paths.is_empty()
-            && self.files.chunk.is_none()
-            && self.named_paths.in_project.is_empty()
-            && self.shared_listing.is_none()
-    }
+    pub shared_listing: Option<&'a InputListing>,
 }
 
 impl ProvenanceCheck {
@@ -96,7 +86,7 @@ impl ProvenanceCheck {
     }
 
     /// Examines the inputs of one task, using blocking I/O.
-    pub fn examine(&self, inputs: &TaskInputs, hasher: &InputHasher) -> Provenance {
+    pub fn examine(&self, inputs: &TaskInputs<'_>, hasher: &InputHasher) -> Provenance {
         let TaskInputs { task, files, named_paths, .. } = inputs;
         let mut provenance = Provenance::default();
         let split_file = files.chunk.iter().map(|chunk| &chunk.path);
@@ -118,7 +108,7 @@ impl ProvenanceCheck {
                 self.check(*task, &path, &mut provenance);
             }
         }
-        if let Some(listing) = &inputs.shared_listing {
+        if let Some(listing) = inputs.shared_listing {
             let leftovers = *lock(&self.leftovers)
                 .entry(task.job)
                 .or_insert_with(|| self.check_shared(*task, listing, &mut provenance));
@@ -185,7 +175,7 @@ impl ProvenanceCheck {
     /// Checks the files that a word of the script names in the task's copy of the project.
     fn check_word_in_copy(
         &self,
-        inputs: &TaskInputs,
+        inputs: &TaskInputs<'_>,
         word: &[u8],
         listing: &InputListing,
         provenance: &mut Provenance,

@@ -1,6 +1,7 @@
 //! Arrays with named columns, whose axes may be read from the outputs of other jobs while the batch runs.
 
 use std::collections::{BTreeSet, HashSet};
+use std::ops::Range;
 
 use serde::{Deserialize, Serialize};
 use titan_config::templates::{Placeholder, Template, ValueSelector};
@@ -55,6 +56,8 @@ pub struct DeferredArray {
     pub columns: Vec<String>,
     /// The names of the batch file's variables, which no column may have.
     pub variables: Vec<String>,
+    /// The indexes of the job's dependencies that exist only because the rows are read from them.
+    pub implied_dependencies: Range<usize>,
 }
 
 #[derive(Debug, thiserror::Error)]

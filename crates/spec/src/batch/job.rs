@@ -335,7 +335,7 @@ pub enum InputSpec {
 }
 
 impl InputSpec {
-    pub(super) fn path(&self) -> Option<&Template> {
+    pub fn path(&self) -> Option<&Template> {
         if let Self::Path(path) = self { Some(path) } else { None }
     }
 }

@@ -169,9 +169,11 @@ pub(super) fn read<'t>(
         (stdin, _) => stdin.map_or(StdinSpec::Null, StdinSpec::File),
     };
     job.env = reader.read_env(&settings);
+    let declared_count = reader.dependencies.len();
     for producer in definition.producers() {
         reader.require_entire_job(producer, spans.value_span("array"));
     }
+    let implied_dependencies = declared_count..reader.dependencies.len();
     (job.dependencies, spans.dependencies) = reader.take_dependencies(&job.run, &job.env);
     builder.idempotent = reader.section.boolean("idempotent");
     builder.workdir = reader.read_workdir(&settings);
@@ -189,9 +191,12 @@ pub(super) fn read<'t>(
     builder.job.values = match array {
         Some(array) => JobValues::Array(array),
         // The columns are complete only once all jobs that join this one are read.
-        None => {
-            JobValues::Deferred(DeferredArray { definition, columns: Vec::new(), variables: file.variables.names() })
-        }
+        None => JobValues::Deferred(DeferredArray {
+            definition,
+            columns: Vec::new(),
+            variables: file.variables.names(),
+            implied_dependencies,
+        }),
     };
     let mut entry = reader.build(builder, spans, initial_error_count);
     entry.inlined_files = inlined_files;

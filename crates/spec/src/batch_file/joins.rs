@@ -90,6 +90,6 @@ fn defer(entry: &mut JobEntry, errors: &mut ErrorCollector) {
         let rows = AxisValues::Table((0..array.count() as u32).map(|index| array.values(index)).collect());
         let axis = Axis { names: columns.clone(), header: None, source: AxisSource::Known(rows) };
         let definition = ArrayDefinition { axes: vec![axis], is_linked: false };
-        entry.job.values = JobValues::Deferred(DeferredArray { definition, columns, variables: Vec::new() });
+        entry.job.values = JobValues::Deferred(DeferredArray { definition, columns, ..DeferredArray::default() });
     }
 }

@@ -18,7 +18,7 @@
 //! - [`output_index`]: checks the files of each job against the outputs of the others.
 //! - [`dependency_graph`]: transitive dependency queries.
 //! - [`requests`]: detects resource requests that no host can satisfy.
-//! - [`only`]: selects a single job or task.
+//! - [`only`]: selects a single job or task. [`last_run`]: the outputs that it gets from the other jobs.
 
 mod array;
 mod axis;
@@ -26,6 +26,7 @@ mod dependencies;
 mod dependency_graph;
 mod job;
 mod joins;
+pub mod last_run;
 mod names;
 pub mod only;
 mod output_index;
@@ -238,7 +239,7 @@ pub fn parse(path: &Path, file_name: &str, text: &str, context: &BatchFileContex
     let document = parse_document_with_limit(text, file_name, MAX_FILE_BYTES)?;
     // A legacy batch must remain resumable, so skip the checks that were added after it started.
     let mut errors = if context.legacy_file.is_some() { ErrorCollector::lenient() } else { ErrorCollector::default() };
-    let variables = Variables::read(document.get_ref(), &context.variables, &mut errors);
+    let variables = Variables::read(document.get_ref(), context, &mut errors);
     let mut document = document;
     variables.substitute(document.get_mut(), &mut errors);
     let mut root_section = SectionReader::open(&ROOT_SCHEMA, &document, &mut errors);
@@ -295,5 +296,7 @@ fn read_table_array<'t>(root_section: &mut SectionReader<'t, '_>, key: &str) -> 
     }
 }
 
+#[cfg(test)]
+mod row_tests;
 #[cfg(test)]
 mod tests;

@@ -9,11 +9,12 @@ use titan_config::text::{pluralize, printable};
 use titan_manager::journal::JournaledRows;
 use titan_proto::id::{JobId, TaskId};
 
+use super::last_run::LastRun;
 use super::{BatchFile, JobEntry};
 use crate::batch::deferred::RowsError;
 use crate::batch::join::JoinError;
 use crate::batch::{InputSpec, JobValues, TaskArray};
-use crate::glob::LocalFiles;
+use crate::glob::{FileTree, LocalFiles};
 use crate::order::{DependencyScope, TaskOrder};
 
 #[derive(Debug, thiserror::Error)]
@@ -40,10 +41,13 @@ impl Diagnostic for SelectError {
     }
 }
 
+/// Returns the last run of the job with this name, if it is known and complete.
+pub type LastRuns<'a> = &'a dyn Fn(&str) -> Option<LastRun>;
+
 /// Reduces `file` to the job or task that `selector` names (`JOB` or `JOB:N`), plus the services that the job needs.
 ///
 /// Dependencies on other jobs are dropped, so the job's inputs must already exist.
-pub fn select(mut file: BatchFile, selector: &str) -> Result<BatchFile, SelectError> {
+pub fn select(mut file: BatchFile, selector: &str, last_runs: LastRuns<'_>) -> Result<BatchFile, SelectError> {
     let (name, task_number_text) =
         selector.split_once(':').map_or((selector, None), |(name, task_number_text)| (name, Some(task_number_text)));
     let Some(job_index) = file.entries.iter().position(|entry| entry.job.name == name) else {
@@ -54,7 +58,7 @@ pub fn select(mut file: BatchFile, selector: &str) -> Result<BatchFile, SelectEr
         };
         return Err(SelectError::UnknownJob { job: printable(name), hint });
     };
-    let inputs_from_upstream = upstream_outputs(&mut file, JobId(job_index as u32))?;
+    let inputs_from_upstream = upstream_outputs(&mut file, JobId(job_index as u32), last_runs)?;
     let service_indices = required_services(&file.entries, job_index);
     let mut entries: Vec<Option<JobEntry>> = std::mem::take(&mut file.entries).into_iter().map(Some).collect();
     let mut take_entry = |index: usize| entries[index].take().expect("each entry is taken at most once");
@@ -84,7 +88,7 @@ pub fn select(mut file: BatchFile, selector: &str) -> Result<BatchFile, SelectEr
 }
 
 /// Returns the outputs that `job` gets from other jobs. Those will not run, so they become ordinary inputs.
-fn upstream_outputs(file: &mut BatchFile, job: JobId) -> Result<Vec<InputSpec>, SelectError> {
+fn upstream_outputs(file: &mut BatchFile, job: JobId, last_runs: LastRuns<'_>) -> Result<Vec<InputSpec>, SelectError> {
     // Only rows matter here, so the number of tasks per row is irrelevant and set to 1.
     let mut order = TaskOrder::new(file.entries.iter().map(|entry| (&entry.job, 1)), &JournaledRows::default());
     let selected = &file.entries[job.0 as usize].job;
@@ -95,13 +99,20 @@ fn upstream_outputs(file: &mut BatchFile, job: JobId) -> Result<Vec<InputSpec>, 
     };
     let entire_jobs: Vec<JobId> = order.ancestors(job).iter().filter_map(is_entire_input).collect();
     let needed_jobs: BTreeSet<JobId> = selected.input_jobs().chain(entire_jobs.iter().copied()).chain([job]).collect();
+    let last_run = |job: &JobId| (*job, last_runs(order.job_name(*job)).unwrap_or_default());
+    let runs: BTreeMap<JobId, LastRun> = needed_jobs.range(..job).map(last_run).collect();
     for needed_job in needed_jobs {
-        read_rows_from_existing_files(file, &mut order, needed_job)?;
+        read_rows_from_existing_files(file, &mut order, needed_job, last_runs)?;
     }
     let outputs_of = |task: TaskId| {
         let entry = &file.entries[task.job.0 as usize];
         let (values, task_number) = entry.task_values_and_number(task.index);
-        entry.job.outputs.iter().map(move |output| output.bind(&values, task_number))
+        let (run, base_dir) = (&runs[&task.job], &file.base_dir);
+        entry
+            .job
+            .outputs
+            .iter()
+            .flat_map(move |output| run.narrow(output.bind(&values, task_number), &values, base_dir))
     };
     let tasks_of =
         |job: JobId| (0..file.entries[job.0 as usize].array().count() as u32).map(move |index| TaskId { job, index });
@@ -123,13 +134,26 @@ fn upstream_outputs(file: &mut BatchFile, job: JobId) -> Result<Vec<InputSpec>, 
     Ok(inputs)
 }
 
-/// If a job's array is deferred, reads it from the files that earlier runs have left in the base directory.
-fn read_rows_from_existing_files(file: &mut BatchFile, order: &mut TaskOrder, id: JobId) -> Result<(), SelectError> {
+/// If a job's array is deferred, reads it from its producers' last outputs, or else from all existing files.
+fn read_rows_from_existing_files(
+    file: &mut BatchFile,
+    order: &mut TaskOrder,
+    id: JobId,
+    last_runs: LastRuns<'_>,
+) -> Result<(), SelectError> {
     let job = &mut file.entries[id.0 as usize].job;
     let JobValues::Deferred(deferred) = &job.values else { return Ok(()) };
-    let rows = deferred.read(&|_| Box::new(LocalFiles(&file.base_dir)), &|job| order.job_name(job).to_owned());
+    let producers = deferred.definition.producers().into_iter();
+    let runs: BTreeMap<_, _> = producers.map(|producer| (producer, last_runs(order.job_name(producer)))).collect();
+    let tree_of = |producer| -> Box<dyn FileTree> {
+        match &runs[&producer] {
+            Some(run) => Box::new(run.tree(&file.base_dir)),
+            None => Box::new(LocalFiles(&file.base_dir)),
+        }
+    };
+    let rows = deferred.read(&tree_of, &|job| order.job_name(job).to_owned());
     let array = TaskArray::from_rows(rows.map_err(|source| SelectError::Rows { job: job.name.clone(), source })?);
-    if !deferred.definition.is_known() {
+    if runs.values().any(Option::is_none) {
         file.warnings.push(format!(
             "--only takes the {} of '{}' from the existing files, including any that an earlier run has left; --reuse \
              takes only the current ones",

@@ -15,7 +15,7 @@ use titan_proto::files::OutputPattern;
 
 use super::dependency_graph::DependencyGraph;
 use super::{InlinedFile, JobEntry};
-use crate::batch::InputSpec;
+use crate::batch::{InputSpec, Job};
 use crate::glob::{self, LocalFiles};
 use crate::paths::{DeclaredInput, DeclaredOutput, contains_slash_dot_slash, path_to_bytes, printable_path};
 
@@ -220,10 +220,33 @@ impl OutputIndex {
                     None => Ok(()),
                 });
                 if let Err((message, hint)) = result {
+                    let hint =
+                        if hint.is_empty() && path.has_placeholders() { format!("in row {task_number}") } else { hint };
                     errors.add(span.clone(), message, hint);
                     break;
                 }
             }
+        }
+    }
+
+    /// Turns the shared inputs that a dependency produces into inputs of each task, because shared inputs are read when
+    /// the batch starts.
+    pub(super) fn defer_shared_inputs(&self, job: &mut Job, job_index: usize, base_dir: &Path) {
+        let is_dependency = |producer: &usize| self.graph.depends_on(job_index, *producer);
+        let is_produced = |input: &mut DeclaredInput| {
+            let (full_producers, partial_producers) = self.find_producers(input);
+            let is_entirely_produced = full_producers.iter().any(is_dependency);
+            if input.task_path().is_empty() || exists_locally(input, base_dir) {
+                // Only shared inputs reach the setup script.
+                return is_entirely_produced && job.setup.is_none() && !input.task_path().is_empty();
+            }
+            let is_in_output =
+                || self.find_producers(&DeclaredInput { is_glob: false, ..input.clone() }).0.iter().any(is_dependency);
+            is_in_output() || partial_producers.iter().chain(&self.unknown_output_jobs).any(is_dependency)
+        };
+        for DeclaredInput { local_path, prefix_len, .. } in job.shared_inputs.extract_if(.., is_produced) {
+            let (local_dir, task_path) = local_path.split_at(prefix_len);
+            job.inputs.push(InputSpec::Path(Template::from(&[local_dir, b"./", task_path].concat()[..])));
         }
     }
 
@@ -236,10 +259,7 @@ impl OutputIndex {
         base_dir: &Path,
     ) -> Result<(), MessageAndHint> {
         let printable_path = printable(&String::from_utf8_lossy(&input.local_path));
-        let exists_locally = || match input.is_glob {
-            true => !glob::expand(&LocalFiles(base_dir), &input.local_path).is_ok_and(|paths| paths.is_empty()),
-            false => base_dir.join(OsStr::from_bytes(&input.local_path)).exists(),
-        };
+        let exists_locally = || exists_locally(input, base_dir);
         let (full_producers, partial_producers) = self.find_producers(input);
         if full_producers.iter().chain(&*partial_producers).any(|producer| self.graph.depends_on(job_index, *producer))
         {
@@ -318,6 +338,14 @@ impl OutputIndex {
         self.comparisons_remaining.set(remaining.unwrap_or(0));
         if remaining.is_some() { comparisons } else { 0 }
     }
+}
+
+fn exists_locally(input: &DeclaredInput, base_dir: &Path) -> bool {
+    if !input.is_glob {
+        return base_dir.join(OsStr::from_bytes(&input.local_path)).exists();
+    }
+    // A directory that cannot be read is reported when the input is listed.
+    !glob::expand(&LocalFiles(base_dir), &input.local_path).is_ok_and(|paths| paths.is_empty())
 }
 
 /// The path template of a file that a task reads.

@@ -58,6 +58,7 @@ pub(super) fn validate_and_sort(
         output_index.check_inlined_files(&entries, job_index, errors);
         if entries[job_index].is_valid {
             output_index.check_inputs(&entries, job_index, base_dir, errors);
+            output_index.defer_shared_inputs(&mut entries[job_index].job, job_index, base_dir);
         }
     }
     match order {

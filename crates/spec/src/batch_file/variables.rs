@@ -8,6 +8,7 @@ use titan_config::toml_file::{ErrorCollector, check_no_nul, scalar_text};
 use toml::Spanned;
 use toml::de::{DeTable, DeValue};
 
+use super::BatchFileContext;
 use super::names::{PLACEHOLDER_NAME_HINT, is_placeholder_name};
 
 /// The keys whose strings are parsed as templates later, where variables are placeholders like any other.
@@ -29,8 +30,9 @@ struct Variable {
 pub(super) struct Variables(BTreeMap<String, Variable>);
 
 impl Variables {
-    /// Reads the variables of a `document`. Of several `overrides` for one name, the last applies.
-    pub(super) fn read(document: &DeTable<'_>, overrides: &[(String, String)], errors: &mut ErrorCollector) -> Self {
+    /// Reads the variables of a `document`. Of several overrides for one name, the last applies.
+    pub(super) fn read(document: &DeTable<'_>, context: &BatchFileContext, errors: &mut ErrorCollector) -> Self {
+        let overrides = &context.variables;
         let mut variables = Self::default();
         let span = document.get("vars").map_or(0..0, Spanned::span);
         let mut declarations = match document.get("vars").map(Spanned::get_ref) {
@@ -63,6 +65,11 @@ impl Variables {
             let text = match overrides.iter().rfind(|(overridden, _)| overridden == name.get_ref()) {
                 Some((_, text)) => text.clone(),
                 None => String::from_utf8_lossy(&variables.parse(&default).expand_text(&[], 1)).into_owned(),
+            };
+            // Neither the user's shell nor the task's expands it.
+            let text = match (text.strip_prefix("~/"), &context.home) {
+                (Some(rest), Some(home)) => format!("{}/{rest}", home.display()),
+                _ => text,
             };
             if let Err(error) = check_no_nul(&text) {
                 errors.add(value.span(), error.to_string(), "");

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use clap::Args;
 use titan_config::text::{pluralize, printable};
 use titan_engine::tasks::kernel_array::KernelArray;
-use titan_lifecycle::batch_file::{self, BatchFileRequest};
+use titan_lifecycle::batch_file::{self, BatchFileRequest, Selection};
 use titan_lifecycle::{BatchHandle, NewBatch, StartOptions};
 use titan_spec::batch::{Batch, BatchKind, Job, JobValues, RunSpec};
 use titan_spec::batch_file::BatchFileContext;
@@ -86,7 +86,10 @@ pub(crate) fn run(args: &BatchArgs) -> Result<u8, CliError> {
         return Err(CliError::with_hint(exit::USAGE, "--json cannot be used with --dry-run or --check", hint));
     }
     let batch = build_batch(args)?;
-    let options = StartOptions { suggest_reuse: !args.fresh, ..frontend::start_options(&args.common.storage) };
+    let options = StartOptions {
+        suggest_reuse: !args.fresh && background::handover_placement().is_none(),
+        ..frontend::start_options(&args.common.storage)
+    };
     if args.check {
         titan_lifecycle::check(&batch, &options, &*frontend::terminal())?;
         if let Some(hosts) = crate::batch::host_summary_line(&batch) {
@@ -183,12 +186,9 @@ pub(super) fn load_jobs(
     }
     let context = BatchFileContext { allows_large_jobs: args.allow_large_jobs, variables: args.set.clone(), ..context };
     let env = parse_env_vars(&args.env)?;
-    let request = BatchFileRequest { path, display_path: &args.file, only: args.only.as_deref(), context, env };
-    let (batch, warnings) = batch_file::load(batch, &request)?;
-    for warning in warnings {
-        frontend::terminal().warn_about(&batch, &warning);
-    }
-    Ok(batch)
+    let (batch_dir, frontend) = (args.common.storage.batch_dir.as_deref(), &*frontend::terminal());
+    let only = args.only.as_deref().map(|job_or_task| Selection { job_or_task, batch_dir, frontend });
+    Ok(batch_file::load(batch, &BatchFileRequest { path, display_path: &args.file, only, context, env })?)
 }
 
 fn count_tasks(job: &Job) -> Result<u64, titan_config::Error> {

@@ -1,4 +1,4 @@
-//! Lists, hashes and examines the files of one attempt, on blocking threads.
+//! Lists, hashes and examines the files of one attempt, using blocking I/O.
 
 use std::os::unix::ffi::OsStringExt;
 use std::path::PathBuf;
@@ -10,7 +10,7 @@ use titan_platform::sync::lock;
 use titan_project::files::chunk::{ChunkOptions, TaskChunk};
 use titan_project::files::contents::InputListing;
 use titan_project::files::implied_dirs::ImpliedDirectories;
-use titan_project::files::provenance::{NamedPaths, Provenance, TaskInputs};
+use titan_project::files::provenance::{NamedPaths, TaskInputs};
 use titan_project::files::view::InputView;
 use titan_project::files::{TaskFiles, listing};
 use titan_project::reuse::TaskSignature;
@@ -18,7 +18,6 @@ use titan_proto::command::{CHECKPOINT_ARCHIVE_PATH, VERSION_STORE_PATH};
 use titan_proto::files::{BlobId, CACHE_REQUEST_PATH, FileEntry, FileEntryKind, FileSetId};
 use titan_proto::id::{Epoch, JobId, TaskId};
 use titan_spec::paths::{DeclaredInput, path_to_bytes};
-use titan_system::run_blocking;
 
 use super::{PreparedStart, StagingContext, StagingRequest};
 use crate::tasks::TaskError;
@@ -55,8 +54,8 @@ impl InputSources {
 
 impl StagingContext {
     /// Builds the start message of an attempt, and adds the files that the task reads to its `signature`.
-    pub(super) async fn prepare(
-        self: Arc<Self>,
+    pub(super) fn prepare(
+        &self,
         request: StagingRequest,
         sources: InputSources,
         signature: Option<&mut TaskSignature>,
@@ -68,7 +67,7 @@ impl StagingContext {
         // This reserved entry asks the agent to send the task's cache directories back with its outputs.
         let cache_request = input_view.must_send_back_caches.then(|| FileEntry::directory(CACHE_REQUEST_PATH.to_vec()));
         let job_file_set = has_shared_inputs.then(|| self.list_shared_inputs(task.job, is_local)).transpose()?;
-        let job_listing = job_file_set.as_ref().map(|(_, listing)| listing);
+        let job_listing = job_file_set.as_ref().map(|(_, listing)| &**listing);
         let chunk_options = ChunkOptions {
             is_local,
             needs_hash_for_reuse: self.hasher.needs_hash_for_reuse(),
@@ -76,20 +75,14 @@ impl StagingContext {
             single_use_id: is_own_build.then(|| BlobId::single_use(attempt)),
         };
         let mut task_listing =
-            self.list_task_inputs(task, attempt_count, input_view, files.chunk.clone(), chunk_options).await?;
+            self.list_task_inputs(task, attempt_count, &input_view, files.chunk.as_ref(), chunk_options)?;
         let unproduced_paths = std::mem::take(&mut task_listing.unproduced_paths);
-        let inputs = TaskInputs {
-            task,
-            files: files.clone(),
-            named_paths,
-            unproduced_paths,
-            shared_listing: job_listing.cloned(),
-        };
-        let provenance = self.examine(inputs).await?;
+        let inputs = TaskInputs { task, files: &files, named_paths, unproduced_paths, shared_listing: job_listing };
+        let provenance =
+            self.provenance.as_ref().map(|check| check.examine(&inputs, &self.hasher.for_task())).unwrap_or_default();
         for (caveat, path) in &provenance.old_inputs {
             self.record_caveat(task, *caveat, path);
         }
-        let job_listing = job_listing.map(Arc::as_ref);
         if let Some(signature) = signature {
             if needs_listing {
                 signature.add_inputs(job_listing, &task_listing);
@@ -97,40 +90,30 @@ impl StagingContext {
             signature.add_undeclared_files(&provenance.undeclared_files);
         }
         task_listing.move_implied_directories_to_entries(job_listing);
-        self.add_auxiliary_entries(task, &mut task_listing, is_local && needs_listing, checkpoint_archive).await?;
+        self.add_auxiliary_entries(task, &mut task_listing, is_local && needs_listing, checkpoint_archive)?;
         task_listing.entries.extend(cache_request);
         let task_file_set =
             (!task_listing.entries.is_empty()).then(|| (FileSetId::Attempt(attempt), Arc::new(task_listing)));
         Ok(request.into_start(&files, job_file_set.into_iter().chain(task_file_set).collect()))
     }
 
-    async fn examine(self: &Arc<Self>, inputs: TaskInputs) -> Result<Provenance, TaskError> {
-        let Some(check) = self.provenance.clone().filter(|_| !inputs.is_empty()) else {
-            return Ok(Provenance::default());
-        };
-        let hasher = self.hasher.for_task();
-        let _permit = self.read_permits.acquire().await;
-        let read = run_blocking(&*self.system, move || check.examine(&inputs, &hasher));
-        read.await.map_err(|source| TaskError::ReadAborted { subject: "inputs", source })
-    }
-
     /// Lists a task's own inputs, including its chunk of a split file.
-    async fn list_task_inputs(
-        self: &Arc<Self>,
+    fn list_task_inputs(
+        &self,
         task: TaskId,
         attempt_count: u32,
-        input_view: InputView,
-        chunk: Option<TaskChunk>,
+        input_view: &InputView,
+        chunk: Option<&TaskChunk>,
         chunk_options: ChunkOptions,
     ) -> Result<InputListing, TaskError> {
         let mut task_listing = if input_view.is_empty() {
             InputListing::default()
         } else {
-            Arc::clone(self).list_inputs(task, input_view, chunk_options.is_local, attempt_count).await?
+            self.list_inputs(task, input_view, chunk_options.is_local, attempt_count)?
         };
         if let Some(chunk) = chunk {
             task_listing.producers.extend(self.committed_outputs.lock().producer_for(task, path_to_bytes(&chunk.path)));
-            let chunk_listing = Arc::clone(self).list_chunk(chunk, chunk_options).await?;
+            let chunk_listing = chunk.build_listing(&self.project_root, &self.split_cache, chunk_options)?;
             task_listing.extend_identity(&chunk_listing);
             task_listing.extend_entries(chunk_listing);
         }
@@ -139,8 +122,8 @@ impl StagingContext {
 
     /// Adds the entries that do not affect the task's identity. One is a symlink to the version store, where a local
     /// agent finds input files that have since been replaced. The other is the task's checkpoint archive.
-    async fn add_auxiliary_entries(
-        self: &Arc<Self>,
+    fn add_auxiliary_entries(
+        &self,
         task: TaskId,
         task_listing: &mut InputListing,
         is_local: bool,
@@ -157,8 +140,7 @@ impl StagingContext {
             let destination = Some(CHECKPOINT_ARCHIVE_PATH.to_vec());
             let input_view =
                 InputView::from_inputs(vec![DeclaredInput { local_path, is_glob: false, prefix_len: 0, destination }]);
-            task_listing
-                .extend_entries(Arc::clone(self).list_inputs(task, input_view, is_local, /* attempt_count */ 1).await?);
+            task_listing.extend_entries(self.list_inputs(task, &input_view, is_local, /* attempt_count */ 1)?);
         }
         Ok(())
     }
@@ -173,19 +155,6 @@ impl StagingContext {
         ))
     }
 
-    async fn list_chunk(
-        self: Arc<Self>,
-        chunk: TaskChunk,
-        chunk_options: ChunkOptions,
-    ) -> Result<InputListing, TaskError> {
-        let context = Arc::clone(&self);
-        let _permit = context.read_permits.acquire().await;
-        let read = run_blocking(&*context.system, move || {
-            chunk.build_listing(&self.project_root, &self.split_cache, chunk_options)
-        });
-        Ok(read.await.map_err(|source| TaskError::ReadAborted { subject: "chunk", source })??)
-    }
-
     /// Journals a caveat, unless it is already recorded. The caveat is about `path`, which `task` reads.
     fn record_caveat(&self, task: TaskId, caveat: OutputCaveat, path: &[u8]) {
         let note = OutputNote { task, path: path.to_vec(), kind: OutputNoteKind::Caveat(caveat) };
@@ -194,48 +163,41 @@ impl StagingContext {
         }
     }
 
-    /// Lists and hashes the files of `input_view` on a blocking thread, in up to `MAX_READ_PASSES` passes.
-    async fn list_inputs(
-        self: Arc<Self>,
+    /// Lists and hashes the files of `input_view`, in up to `MAX_READ_PASSES` passes.
+    fn list_inputs(
+        &self,
         task: TaskId,
-        input_view: InputView,
+        input_view: &InputView,
         is_local: bool,
         attempt_count: u32,
     ) -> Result<InputListing, TaskError> {
-        let context = Arc::clone(&self);
-        let _permit = context.read_permits.acquire().await;
-        let read = move || {
-            let inputs = input_view.inputs_to_list(&self.project_root);
-            let mut pass = 1;
-            loop {
-                // A missing file is an error if it was declared explicitly. A discovered file may just have been
-                // renamed since the previous pass, so retries list only the files that exist in two successive scans.
-                // `attempt_count` and `pass` both start at 1, so subtracting 2 gives the number of retries.
-                let local_files = match (attempt_count + pass).saturating_sub(2) {
-                    0 => listing::list(&self.project_root, &inputs)?,
-                    retry_count => listing::list_without_transient_files(
-                        &self.project_root,
-                        &inputs,
-                        SETTLE_DELAY * retry_count.min(MAX_SETTLE_FACTOR),
-                    )?,
-                };
-                match input_view.build_listing(
-                    local_files,
+        let inputs = input_view.inputs_to_list(&self.project_root);
+        let mut pass = 1;
+        loop {
+            // A missing file is an error if it was declared explicitly. A discovered file may just have been
+            // renamed since the previous pass, so retries list only the files that exist in two successive scans.
+            // `attempt_count` and `pass` both start at 1, so subtracting 2 gives the number of retries.
+            let local_files = match (attempt_count + pass).saturating_sub(2) {
+                0 => listing::list(&self.project_root, &inputs)?,
+                retry_count => listing::list_without_transient_files(
                     &self.project_root,
-                    &self.hasher.for_task(),
-                    is_local,
-                    &|caveat, path| {
-                        self.record_caveat(task, caveat, path);
-                    },
-                ) {
-                    // A file may have moved while it was being read, so list the files again.
-                    Err(_) if pass < MAX_READ_PASSES => pass += 1,
-                    result => return result,
-                }
+                    &inputs,
+                    SETTLE_DELAY * retry_count.min(MAX_SETTLE_FACTOR),
+                )?,
+            };
+            match input_view.build_listing(
+                local_files,
+                &self.project_root,
+                &self.hasher.for_task(),
+                is_local,
+                &|caveat, path| {
+                    self.record_caveat(task, caveat, path);
+                },
+            ) {
+                // A file may have moved while it was being read, so list the files again.
+                Err(_) if pass < MAX_READ_PASSES => pass += 1,
+                result => return Ok(result?),
             }
-        };
-        Ok(run_blocking(&*context.system, read)
-            .await
-            .map_err(|source| TaskError::ReadAborted { subject: "inputs", source })??)
+        }
     }
 }

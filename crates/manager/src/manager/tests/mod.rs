@@ -40,6 +40,7 @@ mod fencing;
 mod fuzz;
 mod host_exclusion;
 mod hosts;
+mod joins;
 mod leases;
 mod locality;
 mod lost_attempts;

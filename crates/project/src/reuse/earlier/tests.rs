@@ -1,7 +1,8 @@
 //! Tests which results a journal makes reusable.
 
-use titan_manager::journal::{BootId, JobDisplayInfo, JournalEntry};
+use titan_manager::journal::{BootId, CommittedFile, JobDisplayInfo, JournalEntry};
 use titan_manager::{AcceptedResult, HostId, ManagerRecord, TaskOutcome};
+use titan_proto::files::BlobId;
 use titan_proto::id::{AttemptId, Epoch};
 use titan_proto::message::ResultSummary;
 

@@ -1,0 +1,79 @@
+//! What a job produced when it last ran. `--only` uses it to tell that job's outputs from older files beside them.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::File;
+use std::io;
+use std::path::{Path, PathBuf};
+
+use titan_config::templates::{Placeholder, Template};
+use titan_config::values::combine::ValueRow;
+use titan_manager::journal::{CommittedContent, CommittedFile};
+use titan_proto::files::OutputPattern;
+
+use crate::glob::{FileTree, LocalFiles};
+use crate::paths::{DeclaredOutput, path_from_bytes};
+
+/// The outputs of each row.
+#[derive(Debug, Default)]
+pub struct LastRun(pub BTreeMap<ValueRow, Vec<CommittedFile>>);
+
+impl LastRun {
+    /// Replaces a declared output of a row, which may be a directory or a glob, with the files that the row produced.
+    pub(super) fn narrow(&self, output: Template, row: &ValueRow, base_dir: &Path) -> Vec<Template> {
+        let Ok(declared) = DeclaredOutput::new(&output.expand_path(&[], 1), output.has_glob()) else {
+            return vec![output];
+        };
+        let pattern = OutputPattern { text: declared.local_pattern(), is_glob: true };
+        let mut paths = Vec::new();
+        for file in self.0.get(row).into_iter().flatten().filter(|file| pattern.covers(&file.path)) {
+            let path = base_dir.join(path_from_bytes(&file.path));
+            let has_contents =
+                file.content.is_directory() && path.read_dir().is_ok_and(|mut names| names.next().is_some());
+            if file.content != CommittedContent::Deleted && path.exists() && !has_contents {
+                let (local_dir, task_path) = file.path.split_at(file.prefix_len as usize);
+                let mut template = Template::default();
+                template.push_placeholder(Placeholder::Constant([local_dir, b"./", task_path].concat()));
+                paths.push(template);
+            }
+        }
+        if paths.is_empty() { vec![output] } else { paths }
+    }
+
+    pub(super) fn tree<'a>(&self, base_dir: &'a Path) -> impl FileTree + use<'a> {
+        let written = self
+            .0
+            .values()
+            .flatten()
+            .filter(|file| !file.content.is_unchanged() && file.content != CommittedContent::Deleted);
+        let paths = written.flat_map(|file| path_from_bytes(&file.path).ancestors()).map(|path| base_dir.join(path));
+        CurrentOutputs { files: LocalFiles(base_dir), paths: paths.collect() }
+    }
+}
+
+/// The local files, without those that a job did not produce when it last ran.
+struct CurrentOutputs<'a> {
+    files: LocalFiles<'a>,
+    /// The outputs and their ancestors.
+    paths: BTreeSet<PathBuf>,
+}
+
+impl FileTree for CurrentOutputs<'_> {
+    fn list(&self, dir: &[u8]) -> io::Result<Vec<(Vec<u8>, bool)>> {
+        let dir = self.files.0.join(path_from_bytes(dir));
+        let children = self
+            .paths
+            .range(dir.clone()..)
+            .take_while(|path| path.starts_with(&dir))
+            .filter(|path| path.parent() == Some(&dir));
+        Ok(children.filter_map(|path| Some((path.file_name()?.as_encoded_bytes().to_vec(), path.is_dir()))).collect())
+    }
+
+    fn is_dir(&self, path: &[u8]) -> io::Result<bool> {
+        let is_output = self.paths.contains(&self.files.0.join(path_from_bytes(path)));
+        if is_output { self.files.is_dir(path) } else { Err(io::ErrorKind::NotFound.into()) }
+    }
+
+    fn open(&self, path: &[u8]) -> io::Result<File> {
+        self.files.open(path)
+    }
+}
