@@ -100,6 +100,10 @@ mod mistakes;
 #[cfg(target_os = "linux")]
 mod output;
 #[cfg(target_os = "linux")]
+mod pipeline_oracle;
+#[cfg(target_os = "linux")]
+mod pipelines;
+#[cfg(target_os = "linux")]
 mod process_environment;
 #[cfg(target_os = "linux")]
 mod progress;

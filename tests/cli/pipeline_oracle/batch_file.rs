@@ -1,0 +1,146 @@
+//! Writes a project's jobs as a batch file.
+//!
+//! A task's label, such as `align-ant-p`, consists of its job and key columns, so it survives a reordering of the rows.
+//! Each task logs its label, and writes the distinct lines of everything that it reads to `out/JOB/LABEL`.
+
+use std::path::Path;
+
+use super::pipeline::{CUT, FanOutSet, Job, Join, Rows, ScriptUse, SyncMode, Transfer, VariableUse};
+use super::project::Project;
+
+/// `control_dir` is outside the project. It holds the log of executions, and the files that make tasks fail.
+pub(super) fn render(project: &Project, project_dir: &Path, control_dir: &Path) -> String {
+    let mut text =
+        format!("[vars]\nquality = {}\ncopies = {}\n", project.variables["quality"], project.variables["copies"]);
+    for job in &project.jobs {
+        text += &format!("\n[[job]]\nname = '{}'\n", job.name);
+        if let Some(axes) = axes(&job.rows) {
+            text += &format!("array = {{ {axes} }}\n");
+        }
+        for (key, entries) in [("after", after(job)), ("inputs", inputs(project, job)), ("outputs", outputs(job))] {
+            if !entries.is_empty() {
+                text += &format!("{key} = [{}]\n", entries.join(", "));
+            }
+        }
+        text += match job.sync {
+            SyncMode::Off => "",
+            SyncMode::WholeProject => "sync = true\n",
+            SyncMode::ExcludingOutputs => "sync = true\nexclude = ['out/']\n",
+        };
+        if job.variable == Some(VariableUse::JobEnv) {
+            text += "env = { QUALITY = '{quality}' }\n";
+        }
+        text += &format!("shell = {:?}\n", script(project, job, project_dir, control_dir));
+    }
+    text
+}
+
+fn label(job: &Job) -> String {
+    job.rows.key_columns().iter().fold(job.name.to_owned(), |label, column| format!("{label}-{{{column}/}}"))
+}
+
+fn main_output(job: &Job) -> String {
+    format!("out/{}/{}", job.name, label(job))
+}
+
+fn axes(rows: &Rows) -> Option<String> {
+    Some(match rows {
+        Rows::Single => return None,
+        Rows::Sheet => "row = { table = 'samples.csv' }".to_owned(),
+        Rows::RepeatedSheet => "copy = { range = [1, '{copies}'] }, row = { table = 'samples.csv' }".to_owned(),
+        Rows::Distinct(job, columns) => {
+            columns.iter().map(|column| format!("{column} = {{ job = '{job}' }}")).collect::<Vec<_>>().join(", ")
+        }
+        Rows::FanOut(FanOutSet::Glob) => "part = { glob = 'out/parts/*', from = 'cut' }".to_owned(),
+        Rows::FanOut(FanOutSet::Lines) => "part = { lines = 'out/cut.txt', from = 'cut' }".to_owned(),
+        Rows::FanOut(FanOutSet::Table) => "row = { table = 'out/cut.csv', from = 'cut' }".to_owned(),
+    })
+}
+
+fn job_reference(job: &str, join: &Join) -> Option<String> {
+    match join {
+        Join::Whole => Some(format!("{{ job = '{job}' }}")),
+        Join::Each => Some(format!("{{ job = '{job}', each = true }}")),
+        Join::By(columns) => Some(format!("{{ job = '{job}', by = {columns:?} }}")),
+        Join::From => None,
+    }
+}
+
+fn after(job: &Job) -> Vec<String> {
+    let dependencies = job.dependencies.iter().filter(|dependency| dependency.transfer != Transfer::AllOutputs);
+    dependencies.filter_map(|dependency| job_reference(dependency.job, &dependency.join)).collect()
+}
+
+fn inputs(project: &Project, job: &Job) -> Vec<String> {
+    let mut entries = Vec::new();
+    let mut paths = Vec::new();
+    for dependency in &job.dependencies {
+        match dependency.transfer {
+            Transfer::Nothing => {}
+            Transfer::AllOutputs => entries.extend(job_reference(dependency.job, &dependency.join)),
+            Transfer::NamedOutput => paths.push(main_output(project.job(dependency.job))),
+            Transfer::Part => paths.push("{part}".to_owned()),
+        }
+    }
+    paths.extend(job.rows.is_sheet().then(|| "{reads}".to_owned()));
+    paths.extend((job.name == CUT).then(|| "parts.txt".to_owned()));
+    paths.extend((job.script == Some(ScriptUse::Sent)).then(|| job.script_path()));
+    if job.sync == SyncMode::Off {
+        entries.extend(paths.iter().map(|path| format!("'{path}'")));
+    }
+    entries
+}
+
+fn outputs(job: &Job) -> Vec<String> {
+    let mut paths = vec![main_output(job)];
+    if job.name == CUT {
+        let label = label(job);
+        // Whether the job has a script is random, so both ways to declare the parts occur.
+        let is_directory = job.rows == Rows::Single && job.script.is_none();
+        paths.push(if is_directory { "out/parts".to_owned() } else { format!("out/parts/{label}.*") });
+        paths.extend([format!("out/{label}.txt"), format!("out/{label}.csv")]);
+    }
+    paths.iter().map(|path| format!("'{path}'")).collect()
+}
+
+/// Returns the commands that print everything that a task reads.
+fn read_commands(project: &Project, job: &Job, project_dir: &Path) -> Vec<String> {
+    let mut commands = vec![format!("echo {} {}", label(job), job.revision)];
+    commands.extend(job.rows.is_sheet().then(|| "echo dose {dose}; cat {reads}".to_owned()));
+    commands.extend(job.variable.map(|variable| match variable {
+        VariableUse::Placeholder => "echo variable {quality}".to_owned(),
+        VariableUse::JobEnv => "echo variable $QUALITY".to_owned(),
+        VariableUse::EnvOption => "echo variable $MODE".to_owned(),
+        VariableUse::Inherited => "echo variable $RATE".to_owned(),
+    }));
+    commands.extend(job.script.map(|script| match script {
+        ScriptUse::Sent => format!("sh {}", job.script_path()),
+        ScriptUse::AbsolutePath => format!("sh {}", project_dir.join(job.script_path()).display()),
+    }));
+    commands.extend(job.dependencies.iter().filter_map(|dependency| match dependency.transfer {
+        Transfer::Nothing => None,
+        Transfer::AllOutputs => (job.sync != SyncMode::WholeProject).then(|| format!("cat out/{}/*", dependency.job)),
+        Transfer::NamedOutput => Some(format!("cat {}", main_output(project.job(dependency.job)))),
+        Transfer::Part => Some("cat {part}".to_owned()),
+    }));
+    commands
+}
+
+fn script(project: &Project, job: &Job, project_dir: &Path, control_dir: &Path) -> String {
+    let (label, control_dir) = (label(job), control_dir.display());
+    let mut commands =
+        vec![format!("echo {label} >> {control_dir}/log"), format!("test ! -e {control_dir}/{label}.fail")];
+    commands.extend(job.rows.is_sheet().then(|| "! grep -q corrupt {reads}".to_owned()));
+    let reads = read_commands(project, job, project_dir).join("; ");
+    let filter = if job.drops_digits { ";s/[0-9]//g" } else { "" };
+    commands.push(format!("({reads}) | sed 's/^/{} /{filter}' | LC_ALL=C sort -u > {}", job.name, main_output(job)));
+    if job.name == CUT {
+        let part = format!("out/parts/{label}.$name");
+        commands.push(format!("mkdir -p out/parts && echo part,kind > out/{label}.csv"));
+        commands.push(format!(
+            "while read name kind number; do echo $number > {part}; echo {part},$kind >> out/{label}.csv; echo {part}; \
+             done < parts.txt > out/{label}.txt"
+        ));
+    }
+    commands.join(" && ")
+}
