@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use titan_random::SeededRng;
 
-use super::{FaultTarget, JobKind, MachineId, ScheduleStep, SimFault, SimScenario, UserCommand, generate_user_step};
+use super::generator::generate_user_step;
+use super::{FaultTarget, JobKind, MachineId, ScheduleStep, SimFault, SimScenario, UserCommand};
 
 impl SimScenario {
     pub(super) fn add_absences(&mut self, rng: &mut SeededRng, host_count: usize) {

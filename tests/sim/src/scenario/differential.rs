@@ -9,10 +9,8 @@ use titan_manager::{HaltCondition, HaltPolicy};
 use titan_proto::id::{JobId, TaskId};
 use titan_random::SeededRng;
 
-use super::{
-    FilePlan, JobKind, MachineId, ScheduleStep, SimScenario, StartBarrier, UserCommand, generate_task,
-    pick_manager_count,
-};
+use super::generator::{generate_task, pick_manager_count};
+use super::{FilePlan, JobKind, MachineId, ScheduleStep, SimScenario, StartBarrier, UserCommand};
 
 /// A change of manager, or a download, that must not affect the results of a batch.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]

@@ -8,9 +8,9 @@ use serde::{Deserialize, Serialize};
 use titan_proto::id::{JobId, TaskId};
 use titan_random::SeededRng;
 
+use super::generator::generate_task;
 use super::{
     ControlRequest, FaultTarget, JobKind, JobPlan, PlannedChangeKind, ScheduleStep, SimFault, SimScenario, UserCommand,
-    generate_task,
 };
 
 /// The scenarios of this seed and all higher ones fan out.

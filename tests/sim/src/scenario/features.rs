@@ -4,10 +4,8 @@
 use titan_manager::{HaltCondition, HaltPolicy};
 use titan_random::SeededRng;
 
-use super::{
-    FaultTarget, FilePlan, JobKind, JobPlan, MachineId, ScheduleStep, SimFault, SimScenario, ValueSource,
-    generate_service,
-};
+use super::generator::generate_service;
+use super::{FaultTarget, FilePlan, JobKind, JobPlan, MachineId, ScheduleStep, SimFault, SimScenario, ValueSource};
 
 /// Limits the size of jobs, because tasks with files take longer to simulate.
 const MAX_TASKS_PER_JOB: usize = 14;
