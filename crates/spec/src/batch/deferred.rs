@@ -14,6 +14,8 @@ use crate::glob::FileTree;
 
 /// Maximum number of rows that are held in memory.
 pub(crate) const MAX_ROWS: u64 = 10_000_000;
+/// Maximum nesting of [`AxisSource::Distinct`]. The stored specification is JSON, whose parser limits the depth.
+const MAX_DEPTH: usize = 16;
 
 /// Returns the files that a job has produced.
 pub type OutputTrees<'a> = &'a dyn Fn(JobId) -> Box<dyn FileTree + 'a>;
@@ -72,6 +74,8 @@ pub enum RowsError {
     UnequalLengths(String),
     #[error("the array has more than {MAX_ROWS} rows")]
     TooManyRows,
+    #[error("the axis combines axes from a chain of more than {MAX_DEPTH} jobs")]
+    TooDeep,
 }
 
 impl Axis {
@@ -195,6 +199,21 @@ impl ArrayDefinition {
         let mut seen = HashSet::new();
         rows.retain(|row| seen.insert(row.clone()));
         Ok(AxisValues::Table(rows))
+    }
+
+    /// Like [`Self::select_distinct`], for axes that are read later.
+    pub(crate) fn into_distinct_source(self) -> Result<AxisSource, RowsError> {
+        match &self.axes[..] {
+            // Removing the repeated rows a second time changes nothing.
+            [Axis { source: source @ AxisSource::Distinct(_), .. }] => Ok(source.clone()),
+            _ if self.depth() > MAX_DEPTH => Err(RowsError::TooDeep),
+            _ => Ok(AxisSource::Distinct(self)),
+        }
+    }
+
+    fn depth(&self) -> usize {
+        let of_axis = |axis: &Axis| if let AxisSource::Distinct(other) = &axis.source { other.depth() } else { 0 };
+        1 + self.axes.iter().map(of_axis).max().unwrap_or(0)
     }
 
     /// Makes all axes known.

@@ -184,7 +184,7 @@ impl JobArray {
         let axes = self.definition.axes.iter().filter(is_needed).cloned().collect();
         let definition = ArrayDefinition { axes, is_linked: self.definition.is_linked };
         if !definition.is_known() {
-            return Ok(AxisSource::Distinct(definition));
+            return definition.into_distinct_source().map_err(|error| error.to_string());
         }
         definition.select_distinct(names).map(AxisSource::Known).map_err(|error| error.to_string())
     }

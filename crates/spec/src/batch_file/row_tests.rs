@@ -69,3 +69,16 @@ fn mistakes_are_named() {
         assert!(error.contains(expected), "expected '{expected}' in:\n{error}");
     }
 }
+
+#[test]
+fn chain_of_jobs_does_not_nest_an_axis() {
+    let mut jobs = vec![
+        "name = 'cut' | shell = 'x' | outputs = ['p/*']".to_owned(),
+        "name = 'j0' | array = { p = { glob = 'p/*', from = 'cut' } } | shell = 'x {p}'".to_owned(),
+    ];
+    jobs.extend(
+        (0..40).map(|n| format!("name = 'j{}' | array = {{ p = {{ job = 'j{n}' }} }} | shell = 'x {{p}}'", n + 1)),
+    );
+    let entries = parse_jobs(&jobs.iter().map(String::as_str).collect::<Vec<_>>()).unwrap().entries;
+    assert_eq!(entries[41].job.values, entries[2].job.values);
+}

@@ -3,6 +3,8 @@
 //! Unlike bolero's `TypeGenerator`, this needs no derive on the types under test, so new message types are covered
 //! automatically.
 
+use std::cell::Cell;
+
 use serde::de::value::{Error as ValueError, U32Deserializer};
 use serde::de::{
     DeserializeOwned, DeserializeSeed, Deserializer, EnumAccess, Error, IntoDeserializer, MapAccess, SeqAccess,
@@ -16,6 +18,12 @@ use crate::draw;
 const SHORT_LENGTH_LIMIT: usize = 4;
 /// Exclusive upper bound on the length of the occasional long sequence.
 const LONG_LENGTH_LIMIT: usize = 200;
+/// A sequence inside this many others is empty, so that the values of recursive types are finite.
+const MAX_SEQUENCE_DEPTH: usize = 5;
+
+thread_local! {
+    static SEQUENCE_DEPTH: Cell<usize> = const { Cell::new(0) };
+}
 
 /// Maximum number of attempts to generate a value that passes the type's validation.
 const MAX_ATTEMPTS: usize = 10_000;
@@ -25,6 +33,7 @@ const MAX_ATTEMPTS: usize = 10_000;
 /// # Panics
 /// Panics if `T` rejects every generated value.
 pub fn value<T: DeserializeOwned>() -> T {
+    SEQUENCE_DEPTH.set(0);
     // Derived `Deserialize` impls accept any value of the right shape, but some field types validate their input. For
     // example, a `Duration` can overflow.
     let mut attempts = (0..MAX_ATTEMPTS).map(|_| T::deserialize(RandomDeserializer));
@@ -113,7 +122,11 @@ impl<'de> Deserializer<'de> for RandomDeserializer {
     }
 
     fn deserialize_seq<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, ValueError> {
-        visitor.visit_seq(RandomItems { remaining: random_length() })
+        let depth = SEQUENCE_DEPTH.replace(SEQUENCE_DEPTH.get() + 1);
+        let result =
+            visitor.visit_seq(RandomItems { remaining: if depth < MAX_SEQUENCE_DEPTH { random_length() } else { 0 } });
+        SEQUENCE_DEPTH.set(depth);
+        result
     }
 
     fn deserialize_tuple<V: Visitor<'de>>(self, len: usize, visitor: V) -> Result<V::Value, ValueError> {
