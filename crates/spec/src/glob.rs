@@ -121,7 +121,7 @@ fn collect_matches(
     Ok(())
 }
 
-/// Tells a path that does not exist from one in `dir` that cannot be examined.
+/// Distinguishes a path that does not exist from one in `dir` that cannot be examined.
 fn none_if_absent<T>(dir: &[u8], result: io::Result<T>) -> Result<Option<T>, UnreadableDirectory> {
     match result {
         Ok(value) => Ok(Some(value)),

@@ -3,7 +3,7 @@
 use titan_tests::test_env::batches::{kill_titan, spawn_titan};
 use titan_tests::test_env::shell_hosts::{THREE_HOSTS, kill_leader, wait_for_task_counts, write_shell_cluster};
 
-use super::{printed, project, run};
+use super::{printed, project, run, sorted_lines};
 
 const VARS: &str = "[vars]\nn = 3";
 const CUT: &str =
@@ -61,8 +61,8 @@ fn invalid_rows_fail_their_job_and_cancel_its_dependents() {
 #[test]
 fn retrying_the_producer_reads_the_rows() {
     let env = project(SHEET_VARS, &SHEET_JOBS);
-    assert_eq!(env.run_sh("BREAK=1 $titan batch b.toml -j 1").assert_exit_code(1).stdout_text(), "");
-    assert_eq!(env.run_titan("resume --retry-failed").assert_exit_code(0).stdout_text(), "a 1 3\nb 2\nlast\n");
+    assert_eq!(env.run_sh("BREAK=1 $titan batch b.toml").assert_exit_code(1).stdout_text(), "");
+    assert_eq!(sorted_lines(&env.run_titan("resume --retry-failed").assert_exit_code(0)), "a 1 3,b 2,last");
 }
 
 #[test]

@@ -20,10 +20,15 @@ fn run(env: &TestEnv, options: &str) -> ProcessOutput {
     env.run_titan(format!("batch b.toml {options}").trim()).assert_exit_code(0)
 }
 
-/// Runs the batch file, and returns the lines that its tasks print, sorted and joined by commas.
+/// Runs the batch file, and returns the lines that its tasks print.
 #[track_caller]
 fn printed(env: &TestEnv, options: &str) -> String {
-    let text = run(env, options).stdout_text();
+    sorted_lines(&run(env, options))
+}
+
+/// Joins the lines of stdout by commas. They are sorted, because independent tasks can finish in any order.
+fn sorted_lines(output: &ProcessOutput) -> String {
+    let text = output.stdout_text();
     let mut lines: Vec<&str> = text.lines().collect();
     lines.sort_unstable();
     lines.join(",")

@@ -4,7 +4,7 @@ use titan_tests::test_env::TestEnv;
 
 use super::{printed, project, run};
 
-fn verdicts(env: &TestEnv, options: &str) -> Vec<String> {
+fn predictions(env: &TestEnv, options: &str) -> Vec<String> {
     let text = run(env, &format!("--reuse --dry-run {options}")).stdout_text();
     text.lines().filter_map(|line| line.strip_prefix("# ")).map(str::to_owned).collect()
 }
@@ -44,14 +44,14 @@ fn added_sample_reruns_only_its_own_tasks() {
         "b:1: depends on a",
         "c:1: will run: it waits for 'a', whose effects are newer",
     ];
-    assert_eq!(verdicts(&env, "--set v=2"), expected);
+    assert_eq!(predictions(&env, "--set v=2"), expected);
     env.write("s", "10\n1\n");
     let expected =
         ["a", "b", "c"].map(|job| [format!("{job}:1: will run: it has no earlier result"), format!("{job}:2: reused")]);
-    assert_eq!(verdicts(&env, ""), expected.concat());
+    assert_eq!(predictions(&env, ""), expected.concat());
     assert_eq!(printed(&env, "--reuse"), "a10 1,b10,c10");
     std::fs::remove_file(env.path("a/10")).unwrap();
-    assert_eq!(verdicts(&env, "")[0], "a:1: will run: its output a/10 is missing or has changed");
+    assert_eq!(predictions(&env, "")[0], "a:1: will run: its output a/10 is missing or has changed");
     assert_eq!(printed(&env, "--reuse"), "a10 1,c10");
 }
 
@@ -76,7 +76,7 @@ fn under_sync_only_outputs_and_the_batch_file_do_not_count() {
     env.write("plot", "edited");
     assert_eq!(printed(&env, "--reuse"), "blue");
     env.write("module.py", "");
-    assert_eq!(verdicts(&env, "")[0], "train: will run: the project or its shared inputs have changed");
+    assert_eq!(predictions(&env, "")[0], "train: will run: the project or its shared inputs have changed");
     assert_eq!(printed(&env, "--reuse"), "blue,train");
 }
 
@@ -95,5 +95,21 @@ fn new_row_of_a_produced_list_runs_alone_unless_after_names_the_producer() {
             &["name = 'list' | shell = 'seq {n} > l' | outputs = ['l']", &format!("{each} | after = [{after}]")],
         );
         assert_eq!(["", "--reuse --set n=2"].map(|options| printed(&env, options)), ["1", expected]);
+    }
+}
+
+#[test]
+fn directory_output_counts_only_by_its_files() {
+    let env = project(
+        "",
+        &[
+            "name = 'a' | sync = true | shell = 'echo a; mkdir -p p; echo > p/x; echo > p/y' | outputs = ['p']",
+            "name = 'b' | sync = true | after = ['a'] | shell = 'echo b; cp p/y o' | outputs = ['o']",
+        ],
+    );
+    assert_eq!([printed(&env, ""), printed(&env, "")], ["a,b", "a,b"]);
+    for path in ["p/x", "p"] {
+        env.run_sh(&format!("rm -r {path}")).assert_exit_code(0);
+        assert_eq!(printed(&env, "--reuse"), "a");
     }
 }

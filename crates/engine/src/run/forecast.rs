@@ -23,7 +23,7 @@ use crate::tasks::spec::{PreparedJob, PreparedTasks};
 use crate::tasks::{JobTasks, TaskError, rows};
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Verdict {
+pub enum Prediction {
     Reused,
     WillRun(RerunReason),
     /// The task cannot be created or staged, for this reason.
@@ -38,8 +38,8 @@ pub enum Verdict {
 pub struct JobForecast {
     /// The rows of a job that fans out, if they are known already.
     pub rows: Option<TaskArray>,
-    /// The verdict for each row, or a single one if the rows are unknown.
-    pub verdicts: Vec<Verdict>,
+    /// The prediction for each row, or a single one if the rows are unknown.
+    pub predictions: Vec<Prediction>,
 }
 
 struct Forecaster<'a> {
@@ -79,9 +79,9 @@ impl Forecaster<'_> {
         if prepared.spec.awaits_rows {
             match self.read_rows(job, &tasks).await {
                 Ok(rows) => forecast.rows = Some(rows),
-                Err(verdict) => {
-                    self.add_pending(TaskId { job, index: 0 }, &verdict, &[DeclaredOutput::all_files()]);
-                    return Ok(JobForecast { rows: None, verdicts: vec![verdict] });
+                Err(prediction) => {
+                    self.add_pending(TaskId { job, index: 0 }, &prediction, &[DeclaredOutput::all_files()]);
+                    return Ok(JobForecast { rows: None, predictions: vec![prediction] });
                 }
             }
         }
@@ -91,41 +91,41 @@ impl Forecaster<'_> {
             if let PreparedTasks::KernelArray(array) = &prepared.tasks {
                 files.outputs.extend(array.declared_output(index / prepared.spec.group_size));
             }
-            let verdict = self.decide(task, &*tasks, &files).await;
-            if verdict == Verdict::Reused {
+            let prediction = self.decide(task, &*tasks, &files).await;
+            if prediction == Prediction::Reused {
                 self.reuse.publish_without_commit(
                     task,
                     self.staging.versions(),
                     &self.staging.hasher().version_store,
                 )?;
             } else {
-                self.add_pending(task, &verdict, &files.outputs);
+                self.add_pending(task, &prediction, &files.outputs);
             }
-            forecast.verdicts.extend((index % prepared.spec.group_size == 0).then_some(verdict));
+            forecast.predictions.extend((index % prepared.spec.group_size == 0).then_some(prediction));
         }
         Ok(forecast)
     }
 
-    async fn read_rows(&self, job: JobId, tasks: &Arc<dyn JobTasks>) -> Result<TaskArray, Verdict> {
+    async fn read_rows(&self, job: JobId, tasks: &Arc<dyn JobTasks>) -> Result<TaskArray, Prediction> {
         let producers = tasks.deferred_array().map(|array| array.definition.producers()).unwrap_or_default();
         for dependency in &self.batch.jobs[job.0 as usize].dependencies {
             let first_pending = self.pending.range(TaskId { job: dependency.job, index: 0 }..).next();
             let has_rows = self.staging.versions().lock().order.task_count_and_joins(dependency.job).is_some();
             let has_pending = first_pending.is_some_and(|task| task.job == dependency.job);
             if (has_pending && producers.contains(&dependency.job)) || (dependency.is_per_task && !has_rows) {
-                return Err(Verdict::DependsOn(dependency.job));
+                return Err(Prediction::DependsOn(dependency.job));
             }
         }
         let read =
-            self.staging.read_rows(Arc::clone(tasks)).await.map_err(|error| Verdict::WillFail(error.to_string()))?;
+            self.staging.read_rows(Arc::clone(tasks)).await.map_err(|error| Prediction::WillFail(error.to_string()))?;
         let result =
             read.and_then(|rows| rows::install(job, rows.clone(), &**tasks, self.staging.versions()).map(|_| rows));
-        result.map(TaskArray::from_rows).map_err(|error| Verdict::WillFail(error.to_string()))
+        result.map(TaskArray::from_rows).map_err(|error| Prediction::WillFail(error.to_string()))
     }
 
-    fn add_pending(&mut self, task: TaskId, verdict: &Verdict, outputs: &[DeclaredOutput]) {
+    fn add_pending(&mut self, task: TaskId, prediction: &Prediction, outputs: &[DeclaredOutput]) {
         self.pending.insert(task);
-        self.running.extend(matches!(verdict, Verdict::WillRun(_)).then_some(task));
+        self.running.extend(matches!(prediction, Prediction::WillRun(_)).then_some(task));
         for pattern in outputs.iter().map(DeclaredOutput::local_pattern) {
             let prefix = if has_glob(&pattern) {
                 path_prefix(&pattern, true)
@@ -136,32 +136,33 @@ impl Forecaster<'_> {
         }
     }
 
-    async fn decide(&mut self, task: TaskId, tasks: &dyn JobTasks, files: &TaskFiles) -> Verdict {
+    async fn decide(&mut self, task: TaskId, tasks: &dyn JobTasks, files: &TaskFiles) -> Prediction {
         let job = &self.batch.jobs[task.job.0 as usize];
-        let Some(definition) = tasks.signature(task.index) else { return Verdict::WillRun(RerunReason::Service) };
+        let Some(definition) = tasks.signature(task.index) else { return Prediction::WillRun(RerunReason::Service) };
         if let Some(producer) = self.find_pending_producer(task, files) {
             return self
                 .reuse
                 .definition_change(&job.name, &definition)
-                .map_or(Verdict::DependsOn(producer), Verdict::WillRun);
+                .map_or(Prediction::DependsOn(producer), Prediction::WillRun);
         }
         let signature = match self.stage(task, tasks).await {
             Ok(signature) => signature.unwrap_or(definition),
             // A pending task may create a missing input without declaring it.
             Err(error) => {
                 let predecessor = self.find_partner(task, &self.pending, &BTreeSet::new());
-                return predecessor.map_or_else(|| Verdict::WillFail(error.to_string()), Verdict::DependsOn);
+                return predecessor.map_or_else(|| Prediction::WillFail(error.to_string()), Prediction::DependsOn);
             }
         };
         let find_partner = |among| self.find_partner(task, among, &signature.producers);
         let undecided_job = find_partner(&self.pending).filter(|_| find_partner(&self.running).is_none());
         match (self.reuse.try_reuse(task, &signature, self.staging.versions()), undecided_job) {
-            (Ok(_) | Err(RerunReason::Predecessor(_)), Some(predecessor)) => Verdict::DependsOn(predecessor),
-            (Ok(_), None) => Verdict::Reused,
-            (Err(RerunReason::NoResult | RerunReason::SharedInputs), _) if job.has_venv => {
-                self.reuse.definition_change(&job.name, &signature).map_or(Verdict::DependsOnVenv, Verdict::WillRun)
-            }
-            (Err(reason), _) => Verdict::WillRun(reason),
+            (Ok(_) | Err(RerunReason::Predecessor(_)), Some(predecessor)) => Prediction::DependsOn(predecessor),
+            (Ok(_), None) => Prediction::Reused,
+            (Err(RerunReason::NoResult | RerunReason::SharedInputs), _) if job.has_venv => self
+                .reuse
+                .definition_change(&job.name, &signature)
+                .map_or(Prediction::DependsOnVenv, Prediction::WillRun),
+            (Err(reason), _) => Prediction::WillRun(reason),
         }
     }
 

@@ -42,7 +42,7 @@ pub(crate) fn read(
     Ok(rows)
 }
 
-/// Gives a job its rows, and returns the event that tells the manager. Changes nothing if a row has no partner.
+/// Gives a job its rows, and returns the event for the manager. Changes nothing if a row has no partner.
 pub(crate) fn install(
     job: JobId,
     rows: Vec<ValueRow>,

@@ -15,7 +15,7 @@ use std::sync::{Arc, Mutex, OnceLock};
 use titan_manager::journal::CommittedContent;
 use titan_platform::sync::lock;
 use titan_proto::codec;
-use titan_proto::files::{BlobId, ContentSource, FileEntry, FileEntryKind};
+use titan_proto::files::{BlobId, ContentSource, FileEntry, FileEntryKind, parent_dirs};
 use titan_proto::hash::BlobHasher;
 use titan_proto::id::JobId;
 use titan_spec::paths::path_to_bytes;
@@ -110,20 +110,28 @@ impl InputHasher {
 
     /// Builds the listing of `files` for an agent.
     ///
-    /// A local agent verifies a file's hash only if `needs_verification` returns `true` for the file's path in the task
-    /// directory.
+    /// `is_inherited` returns `true` for the paths in the task directory that predecessors have produced. A local agent
+    /// verifies the hashes of only those files.
     pub(crate) fn build_listing(
         &self,
         files: Vec<InputFile>,
         is_local_agent: bool,
-        needs_verification: &dyn Fn(&[u8]) -> bool,
+        is_inherited: &dyn Fn(&[u8]) -> bool,
     ) -> Result<InputListing, InputError> {
         let mut builder = InputListingBuilder::default();
+        // A task reports the directories around its outputs only in some runs, so they must not affect the identity.
+        let enclosing_dirs: BTreeSet<Vec<u8>> = files
+            .iter()
+            .filter(|file| file.kind != InputFileKind::Directory)
+            .flat_map(|file| parent_dirs(&file.task_path))
+            .filter(|dir| is_inherited(dir))
+            .map(<[u8]>::to_vec)
+            .collect();
         for InputFile { task_path, local_path, mode, mtime_ns, kind } in files {
             let (kind, blob) = match kind {
                 InputFileKind::Directory => (FileEntryKind::Directory, None),
                 InputFileKind::Symlink { target } => (FileEntryKind::Symlink { target }, None),
-                InputFileKind::File { stamp } if is_local_agent && needs_verification(&task_path) => {
+                InputFileKind::File { stamp } if is_local_agent && is_inherited(&task_path) => {
                     let blob = self.get_or_compute_hash(&local_path, stamp)?;
                     let content =
                         ContentSource::LocalBlob { blob, path: path_to_bytes(&local_path).to_vec(), offset: 0 };
@@ -160,7 +168,12 @@ impl InputHasher {
                     )
                 }
             };
-            builder.add(FileEntry { path: task_path, mode, mtime_ns, kind }, blob);
+            let entry = FileEntry { path: task_path, mode, mtime_ns, kind };
+            if entry.kind == FileEntryKind::Directory && enclosing_dirs.contains(&entry.path) {
+                builder.listing.entries.push(entry);
+            } else {
+                builder.add(entry, blob);
+            }
         }
         Ok(builder.finish())
     }

@@ -12,7 +12,7 @@
 //! - `version_index`: records which task wrote which version of each file.
 //! - [`view`]: selects the file versions that a task receives from the tasks that it depends on.
 //! - [`output_tree`]: presents a job's outputs to the axes that fan out over them.
-//! - [`provenance`]: finds the files that a task reads although no predecessor produced them. `output_catalog`: tells
+//! - [`provenance`]: finds the files that a task reads although no predecessor produced them. `output_catalog`: finds
 //!   whether a file could be an output. `old_inputs`: selects the files to warn about.
 //! - [`check`]: verifies that a host sends only the declared outputs.
 //! - `companions`: recognizes files that are valid only together, such as a database and its write-ahead log.

@@ -1,4 +1,4 @@
-//! Tells which files could be declared outputs of a batch's jobs, in this run or in one with other rows.
+//! Determines which files could be declared outputs of a batch's jobs, in this run or in one with other rows.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Component, Path, PathBuf};

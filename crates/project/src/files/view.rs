@@ -309,7 +309,7 @@ impl InputView {
         files.extend(inherited_files.into_values());
         files.sort_by(|a, b| a.task_path.cmp(&b.task_path));
         let is_inherited = |task_path: &[u8]| self.inherited_versions.contains_key(task_path);
-        let listing = hasher.build_listing(files, is_local_agent, /* needs_verification */ &is_inherited)?;
+        let listing = hasher.build_listing(files, is_local_agent, &is_inherited)?;
         let implied_directories = implied_dirs.into_entries(root, |task_path| is_occupied(task_path, &listing.entries));
         Ok(InputListing { implied_directories, producers, unproduced_paths, ..listing })
     }

@@ -5,7 +5,7 @@ use std::path::Path;
 
 use titan_config::templates::shell;
 use titan_config::text::{pluralize, printable};
-use titan_engine::run::forecast::{JobForecast, Verdict};
+use titan_engine::run::forecast::{JobForecast, Prediction};
 use titan_engine::tasks::command::task_files;
 use titan_engine::tasks::kernel_array::KernelArray;
 use titan_engine::tasks::spec::{PreparedJob, PreparedTasks};
@@ -43,15 +43,15 @@ pub(super) fn print_tasks(batch: &Batch, forecasts: &[JobForecast]) -> Result<u8
             describe_rerun_policy(prepared_job.spec.rerun)
         ));
         print_shared_inputs(batch, job)?;
-        let verdicts = forecast.map_or(&[][..], |forecast| &forecast.verdicts);
+        let predictions = forecast.map_or(&[][..], |forecast| &forecast.predictions);
         let Some(array) = array else {
-            print_verdict(batch, &job.name, verdicts.first())?;
+            print_prediction(batch, &job.name, predictions.first())?;
             print_sample_task(job)?;
             continue;
         };
         for index in 0..array.count() as u32 {
             let number = if array.axes.is_empty() { String::new() } else { format!(":{}", array.position(index) + 1) };
-            print_verdict(batch, &format!("{}{number}", job.name), verdicts.get(index as usize))?;
+            print_prediction(batch, &format!("{}{number}", job.name), predictions.get(index as usize))?;
             match &prepared_job.tasks {
                 PreparedTasks::KernelArray(kernel_array) => print_kernel_task(kernel_array, index)?,
                 _ => print_command_task(batch, job, array, index)?,
@@ -61,14 +61,14 @@ pub(super) fn print_tasks(batch: &Batch, forecasts: &[JobForecast]) -> Result<u8
     Ok(exit::SUCCESS)
 }
 
-fn print_verdict(batch: &Batch, task: &str, verdict: Option<&Verdict>) -> Result<(), CliError> {
-    let text = match verdict {
+fn print_prediction(batch: &Batch, task: &str, prediction: Option<&Prediction>) -> Result<(), CliError> {
+    let text = match prediction {
         None => return Ok(()),
-        Some(Verdict::Reused) => "reused".to_owned(),
-        Some(Verdict::WillRun(reason)) => format!("will run: {reason}"),
-        Some(Verdict::WillFail(reason)) => format!("will fail: {}", printable(reason)),
-        Some(Verdict::DependsOn(job)) => format!("depends on {}", batch.jobs[job.0 as usize].name),
-        Some(Verdict::DependsOnVenv) => "depends on the Python environment".to_owned(),
+        Some(Prediction::Reused) => "reused".to_owned(),
+        Some(Prediction::WillRun(reason)) => format!("will run: {reason}"),
+        Some(Prediction::WillFail(reason)) => format!("will fail: {}", printable(reason)),
+        Some(Prediction::DependsOn(job)) => format!("depends on {}", batch.jobs[job.0 as usize].name),
+        Some(Prediction::DependsOnVenv) => "depends on the Python environment".to_owned(),
     };
     print(format!("# {task}: {text}\n")).map(drop)
 }
