@@ -96,6 +96,19 @@ fn options_under_heading(help: &str, heading: &str) -> Vec<String> {
 }
 
 #[test]
+fn map_short_help_fits_fifty_lines_and_lists_real_options() {
+    let (short_help, long_help) = (titan_stdout("map -h"), titan_stdout("map --help"));
+    assert!(short_help.lines().count() <= 50, "{short_help}");
+    let summaries = short_help.lines().skip_while(|line| *line != "Common options:").skip(1);
+    let summaries: Vec<&str> = summaries.take_while(|line| !line.is_empty()).collect();
+    assert_eq!(summaries.len(), 20, "{short_help}");
+    for summary in summaries {
+        let (usage, _description) = summary.trim_start().split_once("  ").unwrap();
+        assert!(long_help.lines().any(|line| line.trim() == usage), "titan map --help has no {usage}");
+    }
+}
+
+#[test]
 fn host_options_are_identical_across_commands() {
     let expected_options = options_under_heading(&titan_stdout("run mandelbrot -h"), "Where to run:");
     assert_eq!(expected_options.len(), 5, "{expected_options:?}");
@@ -108,7 +121,7 @@ fn host_options_are_identical_across_commands() {
         "run mandelbrot --help",
         "hosts -h",
         "hosts --help",
-        "map -h",
+        "map --help",
         "batch -h",
         "resume -h",
         "resume --help",

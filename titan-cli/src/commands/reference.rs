@@ -65,12 +65,14 @@ fn visible_subcommands(command: &Command) -> impl Iterator<Item = &Command> {
 }
 
 /// Returns the options that are identical in two or more commands. Options under clap's default headings are excluded.
+///
+/// Of several options with one name, only the first is shared. The others stay with their commands, which tells them apart.
 fn find_shared_options(sections: &[CommandSection]) -> Vec<&OptionRow> {
-    let mut shared_options = Vec::new();
+    let mut shared_options: Vec<&OptionRow> = Vec::new();
     for row in sections.iter().filter(|section| section.parent_name.is_none()).flat_map(|section| &section.rows) {
         let has_custom_heading = !["Arguments", "Options"].contains(&row.heading.as_str());
         let command_count = sections.iter().filter(|section| section.rows.contains(row)).count();
-        if has_custom_heading && command_count > 1 && !shared_options.contains(&row) {
+        if has_custom_heading && command_count > 1 && shared_options.iter().all(|shared| shared.name != row.name) {
             shared_options.push(row);
         }
     }
@@ -249,6 +251,16 @@ fn page_lists_shared_options_once_and_omits_hidden_ones() {
     assert!(page.contains("[Scheduling](#scheduling)") && page.contains("\n### Scheduling\n"));
     assert!(page.contains("\n### titan run mandelbrot\n"));
     assert!(!page.contains("## titan agent") && !page.contains("--will-cite"));
+}
+
+#[test]
+fn no_table_lists_an_option_twice() {
+    for table in render_page().split("\n\n").filter(|block| block.starts_with('|')) {
+        let mut first_cells = std::collections::BTreeSet::new();
+        for row in table.lines() {
+            assert!(first_cells.insert(row.split(" | ").next()), "{row}");
+        }
+    }
 }
 
 #[test]

@@ -2,31 +2,18 @@
 
 use clap::Command;
 
-/// Long names of the shared options that `-h` shows in every command listed in [`SHORTENED_COMMANDS`].
+/// Long names of the options that say where and how a batch runs.
 const SHARED_OPTIONS: &[&str] = &["cluster", "hosts", "local", "slurm", "jobs", "retries", "dry-run", "detach"];
+/// Long names of the options that say how much is printed.
+const OUTPUT_OPTIONS: &[&str] = &["json", "quiet", "verbose"];
 
-/// Commands with a shortened `-h`, and the options that each shows in addition to [`SHARED_OPTIONS`].
-const SHORTENED_COMMANDS: [(&str, &[&str]); 4] = [
-    (
-        "map",
-        &[
-            "script",
-            "sync",
-            "venv",
-            "gpus",
-            "input",
-            "output",
-            "base",
-            "workdir",
-            "env",
-            "timeout",
-            "keep-order",
-            "tag",
-        ],
-    ),
-    ("run", &["json", "quiet", "verbose"]),
-    ("batch", &["set", "check", "only", "reuse", "fresh", "json", "quiet", "verbose"]),
-    ("resume", &["retry-failed", "timeout", "memory", "inputs", "arg-file", "json", "quiet", "verbose"]),
+/// Commands with a shortened `-h`, and the options that each shows.
+const SHORTENED_COMMANDS: [(&str, &[&[&str]]); 4] = [
+    // The `after_help` of `map` has a summary of its options instead.
+    ("map", &[]),
+    ("run", &[SHARED_OPTIONS, OUTPUT_OPTIONS]),
+    ("batch", &[SHARED_OPTIONS, OUTPUT_OPTIONS, &["set", "check", "only", "reuse", "fresh"]]),
+    ("resume", &[SHARED_OPTIONS, OUTPUT_OPTIONS, &["retry-failed", "timeout", "memory", "inputs", "arg-file"]]),
 ];
 
 /// Hides from `-h` every option that is not listed for the command in the constants above.
@@ -34,14 +21,13 @@ const SHORTENED_COMMANDS: [(&str, &[&str]); 4] = [
 /// The subcommands of `run`, one per built-in kernel, inherit the visible options of `run`, and show all of their own
 /// options.
 pub(super) fn shorten(command: Command) -> Command {
-    let Some((name, extra_options)) = SHORTENED_COMMANDS.into_iter().find(|(name, _)| *name == command.get_name())
+    let Some((name, option_lists)) = SHORTENED_COMMANDS.into_iter().find(|(name, _)| *name == command.get_name())
     else {
         return command;
     };
     let command = command.mut_args(|arg| {
-        let is_hidden = arg
-            .get_long()
-            .is_some_and(|long_name| !SHARED_OPTIONS.contains(&long_name) && !extra_options.contains(&long_name));
+        let is_hidden =
+            arg.get_long().is_some_and(|long_name| !option_lists.iter().any(|options| options.contains(&long_name)));
         arg.hide_short_help(is_hidden)
     });
     add_short_help_footer(command, name).mut_subcommands(|kernel| {
@@ -77,16 +63,13 @@ mod tests {
     }
 
     #[test]
-    fn map_short_help_shows_twenty_options() {
-        assert_eq!(short_help_options("map").len(), 20, "{:?}", short_help_options("map"));
-    }
-
-    #[test]
     fn every_listed_option_exists() {
-        for (name, extra_options) in SHORTENED_COMMANDS {
+        for (name, option_lists) in SHORTENED_COMMANDS {
             let visible_options = short_help_options(name);
+            // Not every command has all the shared options.
+            let mut own_options = option_lists.iter().filter(|options| **options != SHARED_OPTIONS).copied().flatten();
             assert!(
-                extra_options.iter().all(|option| visible_options.iter().any(|long_name| long_name == option)),
+                own_options.all(|option| visible_options.iter().any(|long_name| long_name == option)),
                 "{name}: {visible_options:?}"
             );
         }

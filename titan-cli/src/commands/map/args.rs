@@ -28,7 +28,7 @@ use crate::options::CommonOptions;
          stdin.\nWith several sources, Titan runs every combination of their values. To pair the values of \
          two\nsources one-to-one instead, start the second source with :::+ or ::::+.\nWithout a command, each \
          value is run as a shell command.",
-    after_help = MAP_EXAMPLES,
+    after_help = format!("{MAP_COMMON_OPTIONS}\n\n{MAP_EXAMPLES}"),
     after_long_help = format!("{MAP_EXAMPLES}\n\n{MAP_MORE_EXAMPLES}\n\n{}", exit::EXIT_CODES_HELP)
 )]
 pub(crate) struct MapArgs {
@@ -54,6 +54,31 @@ pub(crate) struct MapArgs {
     pub(crate) name: String,
 }
 
+/// The options that `-h` shows. Clap would list them under eight headings with their full descriptions, which does not
+/// fit on one screen.
+const MAP_COMMON_OPTIONS: &str = "\
+Common options:
+  -S, --hosts <LIST>        Run on these SSH hosts, separated by commas
+      --cluster <FILE>      Cluster file to use instead of ./cluster.toml
+      --local[=<N>]         Run on the local machine
+      --slurm[=<OPTIONS>]   Run on Slurm nodes
+  -j, --jobs <N>            Number of concurrent tasks per host [default: one per core]
+  -s, --script <SCRIPT>     Run a shell script; values are quoted for you
+  -i, --input <PATTERN>     File, directory or glob to upload for each task
+  -o, --output <PATTERN>    File, directory or glob to download from each task
+      --base <FILE>         File or directory to upload for all tasks
+      --sync                Upload the current directory, and download what tasks write
+      --venv                Build the project's Python environment on each host
+      --workdir <DIR>       Working directory on every host
+      --env <NAME[=VALUE]>  Environment variable for tasks
+      --gpus <N>            Number of free GPUs to reserve per task
+      --timeout <TIME>      Kill a task that runs longer than TIME, such as 30s or 2h
+      --retries <N>         Number of retries for a failed task [default: 0]
+  -k, --keep-order          Print output in input order
+      --tag                 Prefix each output line with the task's values
+      --dry-run             Print each task's shell command without running it
+      --detach              Run the batch in the background; reconnect with `titan attach`";
+
 const MAP_EXAMPLES: &str = "\
 Placeholders:
   {} value    {.} without extension    {/} file name    {/.} file name without extension
@@ -66,12 +91,7 @@ Examples:
   titan map -S host1,host2 --each-host uptime           # run once on each host
   titan map --sync --venv python train.py ::: 0.1 0.01  # run a Python project
 
-  # Parameter sweep on two hosts: run a local script for each combination of file and rate
-  titan map -S host1,host2 --base sim.sh -i {1} -o out/{1/.}-{2}.txt \\
-    -s './sim.sh {1} {2} > out/{1/.}-{2}.txt' ::: data/*.csv ::: 0.1 0.5
-
-Use 'titan status' to see progress and 'titan logs BATCH' to see failures.
-Use 'titan resume' to continue an interrupted batch.";
+Use 'titan status' to see progress and failures, and 'titan resume' after an interruption.";
 
 /// Default and maximum length of a command line that is packed with values by `--xargs`, `-m` or `-X`.
 ///
@@ -85,7 +105,11 @@ More examples:
   zcat big.gz | titan map --pipe -k --block 10M ./filter
   titan map --pipepart -a big.csv --csv -k python3 clean.py
   titan map -a commands.txt
-  titan map --base run --csv --header : ./run {model} {seed} :::: table.csv ::: seed 1 2";
+  titan map --base run --csv --header : ./run {model} {seed} :::: table.csv ::: seed 1 2
+
+  # Parameter sweep on two hosts: run a local script for each combination of file and rate
+  titan map -S host1,host2 --base sim.sh -i {1} -o out/{1/.}-{2}.txt \\
+    -s './sim.sh {1} {2} > out/{1/.}-{2}.txt' ::: data/*.csv ::: 0.1 0.5";
 
 /// Options that control where values come from and how they become arguments.
 #[derive(Debug, Args)]
