@@ -36,6 +36,8 @@ pub(crate) struct BarRenderer {
     preview_area: Option<PreviewArea>,
     started_at: Instant,
     has_drawn: bool,
+    /// Whether the bars were erased for other output, and have not been drawn since.
+    is_erased: bool,
     is_finished: bool,
 }
 
@@ -75,13 +77,32 @@ impl BarRenderer {
             preview_area: None,
             started_at: Instant::now(),
             has_drawn: false,
+            is_erased: false,
             is_finished: false,
         }
     }
 
-    /// Returns `true` if the bars are currently on the terminal.
+    /// Returns `true` if the bars are in use on the terminal, even if they are erased for a moment.
     fn is_visible(&self) -> bool {
         self.has_drawn && !self.is_finished && !self.multi_progress.is_hidden()
+    }
+
+    /// Draws the bars at once if they were erased. indicatif could otherwise skip the redraw to limit its rate.
+    fn restore(&mut self) {
+        if std::mem::take(&mut self.is_erased) {
+            self.total_bar.force_draw();
+        }
+    }
+
+    /// Returns the escape sequence that removes the echo of Ctrl-C, and leaves the cursor where indicatif expects it.
+    fn interrupt_sequence(&self) -> &'static str {
+        if !self.is_visible() || self.is_erased {
+            // The line above the cursor is then the user's output.
+            return "";
+        }
+        // The last bar fills its line, so the terminal echoes `^C` on a new line that indicatif does not track. The
+        // space starts that line if the signal came without an echo. Erase the line and move the cursor back up.
+        " \r\x1b[K\x1b[A"
     }
 
     fn start_drawing(&mut self) {
@@ -105,6 +126,7 @@ impl Renderer for BarRenderer {
         if !self.is_visible() || self.multi_progress.println(line).is_err() {
             print_stderr(line);
         }
+        self.restore();
     }
 
     fn show_preview(&mut self, patch: &PreviewPatch) {
@@ -127,11 +149,8 @@ impl Renderer for BarRenderer {
     }
 
     fn on_interrupt(&mut self) {
-        if self.has_drawn {
-            // The last bar fills its line, so the terminal echoes `^C` on a new line that indicatif does not track.
-            // Erase that line and move the cursor back up.
-            let _ = write!(std::io::stderr(), "\r\x1b[K\x1b[A");
-        }
+        // A closed terminal needs no cleanup.
+        let _ = write!(std::io::stderr(), "{}", self.interrupt_sequence());
     }
 
     fn erase(&mut self) {
@@ -139,6 +158,7 @@ impl Renderer for BarRenderer {
         if self.is_visible() {
             // Avoid `MultiProgress::suspend`, which panics if the terminal has been closed.
             let _ = self.multi_progress.clear();
+            self.is_erased = true;
         }
     }
 
@@ -180,6 +200,7 @@ impl Renderer for BarRenderer {
                 false => format_host_line(&hosts[index], name_width),
             });
         }
+        self.restore();
     }
 
     fn finish(&mut self) {
@@ -237,7 +258,7 @@ fn terminal_height() -> usize {
 
 #[cfg(test)]
 mod tests {
-    use indicatif::InMemoryTerm;
+    use indicatif::{InMemoryTerm, TermLike};
     use titan_manager::TaskCounts;
 
     use super::*;
@@ -248,9 +269,14 @@ mod tests {
 
     fn render(host_count: usize, terminal_line_count: u16) -> String {
         let term = InMemoryTerm::new(terminal_line_count, TERMINAL_COLUMNS);
+        let _renderer = draw_bars(&term, host_count);
+        term.contents()
+    }
+
+    fn draw_bars(term: &InMemoryTerm, host_count: usize) -> BarRenderer {
         let tally = BatchTally::new((0..host_count).map(|index| format!("host{index}")));
         let target = ProgressDrawTarget::term_like_with_hz(Box::new(term.clone()), /* refresh_rate */ u8::MAX);
-        let mut renderer = BarRenderer::with_target(target, usize::from(terminal_line_count), "mandelbrot", host_count);
+        let mut renderer = BarRenderer::with_target(target, usize::from(term.height()), "mandelbrot", host_count);
         renderer.started_at = Instant::now().checked_sub(FIRST_DRAW_DELAY).unwrap();
         let counts = TaskCounts { total: 16, completed: 4, running: 2, ..TaskCounts::default() };
         let snapshot =
@@ -259,7 +285,24 @@ mod tests {
             renderer.tick(&snapshot);
             renderer.total_bar.tick();
         }
-        term.contents()
+        renderer
+    }
+
+    #[test]
+    fn interrupt_removes_bars_and_keeps_task_output() {
+        for (echo, is_erased, expected) in [("^C", false, "one"), ("", false, "one"), ("^C", true, "one\ntwo\n^C")] {
+            let term = InMemoryTerm::new(24, TERMINAL_COLUMNS);
+            term.write_line("one").unwrap();
+            let mut renderer = draw_bars(&term, 2);
+            if is_erased {
+                renderer.erase();
+                term.write_line("two").unwrap();
+            }
+            term.write_str(echo).unwrap();
+            term.write_str(renderer.interrupt_sequence()).unwrap();
+            renderer.erase();
+            assert_eq!(term.contents(), expected, "echo: '{echo}', erased: {is_erased}");
+        }
     }
 
     #[test]
