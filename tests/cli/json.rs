@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use rustix::process::Signal;
 use serde_json::{Value, json};
+use titan_tests::program::write_executable;
 use titan_tests::test_env::contract::JsonContract;
 use titan_tests::test_env::{ProcessOutput, TestEnv, TestProcess, WAIT_TIMEOUT};
 use titan_tests::testbed::wait_until;
@@ -147,6 +148,17 @@ fn bench_output_matches_schema() {
             .iter()
             .all(|measurement| measurement["section"] == "start" && measurement["ratio"].as_f64() > Some(0.0))
     );
+}
+
+#[test]
+fn bench_check_fails_if_tasks_start_slowly() {
+    let env = TestEnv::new();
+    // The benchmark's task runs `date` to report when it started. This one reports a delay of 1,000 s.
+    write_executable(&env.path("date"), b"#!/bin/sh\necho $(($(/bin/date +%s) + 1000))\n");
+    let output = env.run_sh("PATH=$PWD:$PATH $titan bench start --runs 1 --check").assert_exit_code(1);
+    let table = output.assert_stderr_contains("missed their limit in every run").stdout_text();
+    assert!(table.lines().any(|row| row.contains("time to first task") && row.contains("!!")), "{table}");
+    env.run_sh("PATH=$PWD:$PATH $titan bench start --runs 1").assert_exit_code(0);
 }
 
 #[test]

@@ -15,8 +15,9 @@ use titan_launch::ssh::options::{SSH, SshDestination};
 use titan_launch::{binaries, script};
 
 use crate::metric::{MetricSpec, Threshold};
+use crate::process::ProcessStats;
 use crate::runner::CommandRunner;
-use crate::{Bench, BenchHosts, memory};
+use crate::{Bench, BenchHosts, memory, workloads};
 
 /// Size of the download that estimates the link's bandwidth.
 const PROBE_BYTES: u64 = 4 << 20;
@@ -52,7 +53,7 @@ enum TransferKind {
 
 /// Runs the SSH benchmarks. Each [`Threshold`] holds the limit and then the target for the ratio to the baseline.
 pub(crate) fn measure(bench: &mut Bench, bench_hosts: &BenchHosts) -> io::Result<()> {
-    let ssh_hosts = SshHosts::new(&bench_hosts.cluster, bench_hosts.cluster_file.as_deref(), &bench.runner)?;
+    let ssh_hosts = SshHosts::new(&bench_hosts.cluster, bench_hosts.cluster_file.as_deref())?;
     measure_startup(bench, &ssh_hosts)?;
     measure_agent_upload(bench, &ssh_hosts)?;
     measure_output_download(bench, &ssh_hosts)?;
@@ -65,10 +66,9 @@ pub(crate) fn measure(bench: &mut Bench, bench_hosts: &BenchHosts) -> io::Result
 fn measure_startup(bench: &mut Bench, ssh_hosts: &SshHosts<'_>) -> io::Result<()> {
     let name = "time to first task, agent cached";
     let baseline_name = ssh_hosts.substitute_host_name("ssh HOST true");
-    let threshold = Threshold::AtMost(1.3, 1.1);
+    let threshold = Threshold::AtMost(2.0, 1.1);
     bench.measure(MetricSpec::new(name, "ms", baseline_name, threshold), |runner| {
-        let ssh_seconds =
-            runner.run_discarding_output(&mut ssh_hosts.ssh_command(ssh_hosts.first_host(), "true"))?.seconds;
+        let ssh_seconds = ProcessStats::measure(&mut ssh_hosts.ssh_command(ssh_hosts.first_host(), "true"))?.seconds;
         Ok((ssh_hosts.seconds_to_first_byte(runner)? * 1e3, ssh_seconds * 1e3))
     })
 }
@@ -81,29 +81,28 @@ fn measure_agent_upload(bench: &mut Bench, ssh_hosts: &SshHosts<'_>) -> io::Resu
         agents.iter().map(|agent| script::remove_agent_command(&agent.file.hash)).collect();
     let remove_agents_script = format!("exec /bin/sh -c {}", script::shell_quote(&remove_commands.join("; ")));
     let time_first_byte_without_agent = |runner: &CommandRunner| {
-        runner.run_discarding_output(&mut ssh_hosts.ssh_command(ssh_hosts.first_host(), &remove_agents_script))?;
+        ProcessStats::measure(&mut ssh_hosts.ssh_command(ssh_hosts.first_host(), &remove_agents_script))?;
         ssh_hosts.seconds_to_first_byte(runner)
     };
     let agent_path = ssh_hosts.agent_path(&agents)?;
     let agent_bytes = fs::metadata(agent_path)?.len() as f64;
     let baseline_name = ssh_hosts.substitute_host_name("ssh HOST 'cat > f'");
-    bench.measure(MetricSpec::new("agent upload", "MB/s", &baseline_name, Threshold::AtLeast(0.8, 1.0)), |runner| {
+    bench.measure(MetricSpec::new("agent upload", "MB/s", &baseline_name, Threshold::AtLeast(0.5, 1.0)), |runner| {
         // Subtract the fixed cost from each measurement, so that only the upload time remains.
         let cached_seconds = ssh_hosts.seconds_to_first_byte(runner)?;
-        let login_seconds =
-            runner.run_discarding_output(&mut ssh_hosts.ssh_command(ssh_hosts.first_host(), "true"))?.seconds;
-        let ssh_seconds = ssh_hosts.time_ssh_upload(ssh_hosts.first_host(), agent_path, runner)? - login_seconds;
+        let login_seconds = ProcessStats::measure(&mut ssh_hosts.ssh_command(ssh_hosts.first_host(), "true"))?.seconds;
+        let ssh_seconds = ssh_hosts.time_ssh_upload(ssh_hosts.first_host(), agent_path)? - login_seconds;
         let titan_seconds = time_first_byte_without_agent(runner)? - cached_seconds;
         // Noise can make the time difference zero or negative, so clamp it to at least 1 ms.
         let megabytes_per_second = |seconds: f64| agent_bytes / seconds.max(1e-3) / 1e6;
         Ok((megabytes_per_second(titan_seconds), megabytes_per_second(ssh_seconds)))
     })?;
     bench.measure(
-        MetricSpec::new("time to first task, new host", "ms", &baseline_name, Threshold::AtMost(1.3, 1.0)),
+        MetricSpec::new("time to first task, new host", "ms", &baseline_name, Threshold::AtMost(2.0, 1.0)),
         |runner| {
             Ok((
                 time_first_byte_without_agent(runner)? * 1e3,
-                ssh_hosts.time_ssh_upload(ssh_hosts.first_host(), agent_path, runner)? * 1e3,
+                ssh_hosts.time_ssh_upload(ssh_hosts.first_host(), agent_path)? * 1e3,
             ))
         },
     )
@@ -113,17 +112,15 @@ fn measure_agent_upload(bench: &mut Bench, ssh_hosts: &SshHosts<'_>) -> io::Resu
 fn measure_output_download(bench: &mut Bench, ssh_hosts: &SshHosts<'_>) -> io::Result<()> {
     let transfer_size = ssh_hosts.transfer_size_for(TRANSFER_DURATION);
     let producer_command = format!("head -c {transfer_size} /dev/zero");
-    for (name_suffix, options) in [("", &[][..]), (", --line-buffer", &["--line-buffer"])] {
+    for (name_suffix, options) in [("", ""), (", --line-buffer", "--line-buffer")] {
         let name = format!("task output download{name_suffix}");
         let baseline_name = ssh_hosts.substitute_host_name("ssh HOST cat");
-        let threshold = Threshold::AtLeast(0.8, 0.95);
+        let threshold = Threshold::AtLeast(0.5, 0.95);
         bench.measure(MetricSpec::new(name, "MB/s", baseline_name, threshold), |runner| {
-            let ssh_seconds = runner
-                .run_discarding_output(&mut ssh_hosts.ssh_command(ssh_hosts.first_host(), &producer_command))?
-                .seconds;
-            let map_args = [options, &["--", "sh", "-c", &producer_command, ":::", "1"]].concat();
-            let titan_seconds =
-                runner.run_discarding_output(&mut ssh_hosts.map_command_for_first_host(runner, &map_args))?.seconds;
+            let ssh_seconds =
+                ProcessStats::measure(&mut ssh_hosts.ssh_command(ssh_hosts.first_host(), &producer_command))?.seconds;
+            let workload = workloads::with_options(&workloads::download(transfer_size), options);
+            let titan_seconds = ssh_hosts.run_on_first_host(runner, &workload)?.seconds;
             Ok((transfer_size as f64 / titan_seconds / 1e6, transfer_size as f64 / ssh_seconds / 1e6))
         })?;
     }
@@ -149,7 +146,7 @@ fn measure_file_upload(bench: &mut Bench, ssh_hosts: &SshHosts<'_>) -> io::Resul
     let host_count = ssh_hosts.hosts.len() as f64;
     let name = format!("file upload to {} host(s)", ssh_hosts.hosts.len());
     let baseline_name = "ssh HOST 'cat > f' to all hosts concurrently";
-    let threshold = Threshold::AtLeast(0.8, 0.95);
+    let threshold = Threshold::AtLeast(0.5, 0.95);
     let mut peaks_mb = Vec::new();
     bench.measure(MetricSpec::new(name, "MB/s", baseline_name, threshold), |runner| {
         let file_path = create_random_file(runner.temp_dir(), transfer_size)?;
@@ -158,7 +155,7 @@ fn measure_file_upload(bench: &mut Bench, ssh_hosts: &SshHosts<'_>) -> io::Resul
             let uploads: Vec<_> = ssh_hosts
                 .hosts
                 .iter()
-                .map(|host| scope.spawn(|| ssh_hosts.time_ssh_upload(host, &file_path, runner)))
+                .map(|host| scope.spawn(|| ssh_hosts.time_ssh_upload(host, &file_path)))
                 .collect();
             uploads
                 .into_iter()
@@ -171,7 +168,7 @@ fn measure_file_upload(bench: &mut Bench, ssh_hosts: &SshHosts<'_>) -> io::Resul
         let mut args = vec!["map"];
         args.extend(ssh_hosts.all_hosts_args.iter().map(String::as_str));
         args.extend(["--each-host", "--base", &upload_path, "--", "true"]);
-        let titan_stats = runner.run_discarding_output(&mut runner.batch_command(&args))?;
+        let titan_stats = ProcessStats::measure(&mut runner.batch_command(&args))?;
         peaks_mb.push(titan_stats.peak_bytes as f64 / 1e6);
         Ok((
             host_count * transfer_size as f64 / titan_stats.seconds / 1e6,
@@ -184,7 +181,7 @@ fn measure_file_upload(bench: &mut Bench, ssh_hosts: &SshHosts<'_>) -> io::Resul
     let mut peaks_mb = peaks_mb.into_iter();
     bench.measure(MetricSpec::new(name, "MB", baseline_name, Threshold::Informational), |runner| {
         let idle_mb =
-            runner.run_discarding_output(Command::new(runner.titan_path()).arg("--version"))?.peak_bytes as f64 / 1e6;
+            ProcessStats::measure(Command::new(runner.titan_path()).arg("--version"))?.peak_bytes as f64 / 1e6;
         Ok((peaks_mb.next().unwrap_or(idle_mb), idle_mb))
     })
 }
@@ -195,7 +192,7 @@ fn measure_cancel_latency(bench: &mut Bench, ssh_hosts: &SshHosts<'_>) -> io::Re
     for (direction, transfer) in [("upload", TransferKind::FileUpload), ("download", TransferKind::OutputDownload)] {
         let name = format!("cancel latency during {direction}");
         let baseline_name = "round trip + 100 ms";
-        let threshold = Threshold::AtMost(1.0, 0.5);
+        let threshold = Threshold::AtMost(2.0, 0.5);
         bench.measure(MetricSpec::new(name, "ms", baseline_name, threshold), |runner| {
             Ok((ssh_hosts.time_cancellation(runner, transfer)? * 1e3, round_trip_ms + CANCEL_BUDGET_MS))
         })?;
@@ -205,7 +202,7 @@ fn measure_cancel_latency(bench: &mut Bench, ssh_hosts: &SshHosts<'_>) -> io::Re
 
 impl<'a> SshHosts<'a> {
     /// Selects up to [`MAX_HOSTS`] SSH hosts from `cluster`, and measures the bandwidth from the first one.
-    fn new(cluster: &'a Cluster, cluster_file: Option<&Path>, runner: &CommandRunner) -> io::Result<Self> {
+    fn new(cluster: &'a Cluster, cluster_file: Option<&Path>) -> io::Result<Self> {
         let ssh_reachable_hosts = cluster.hosts.iter().filter(|host| matches!(host.reach, Reach::Ssh { .. }));
         let hosts: Vec<&Host> = ssh_reachable_hosts.take(MAX_HOSTS).collect();
         if hosts.is_empty() {
@@ -220,7 +217,7 @@ impl<'a> SshHosts<'a> {
         first_host_args.push(format!("--hosts={}", host_names[0]));
         all_hosts_args.push(format!("--hosts={}", host_names.join(",")));
         let mut ssh_hosts = Self { cluster, hosts, all_hosts_args, first_host_args, download_bytes_per_second: 0.0 };
-        let probe = runner.run_discarding_output(
+        let probe = ProcessStats::measure(
             &mut ssh_hosts.ssh_command(ssh_hosts.first_host(), &format!("head -c {PROBE_BYTES} /dev/zero")),
         )?;
         ssh_hosts.download_bytes_per_second = PROBE_BYTES as f64 / (probe.seconds - probe.first_byte_seconds).max(1e-3);
@@ -268,8 +265,12 @@ impl<'a> SshHosts<'a> {
 
     /// Measures the time from starting `titan map` until the first byte of its task's output arrives.
     fn seconds_to_first_byte(&self, runner: &CommandRunner) -> io::Result<f64> {
-        let args = ["--line-buffer", "--", "echo", ":::", "1"];
-        Ok(runner.run_discarding_output(&mut self.map_command_for_first_host(runner, &args))?.first_byte_seconds)
+        Ok(self.run_on_first_host(runner, workloads::FIRST_OUTPUT)?.first_byte_seconds)
+    }
+
+    fn run_on_first_host(&self, runner: &CommandRunner, workload: &str) -> io::Result<ProcessStats> {
+        let args: Vec<&str> = workload.split_whitespace().collect();
+        ProcessStats::measure(&mut runner.batch_command(&self.args_for_first_host(args[0], &args[1..])))
     }
 
     /// Returns the peak memory of the first host's agent after a task has written `output_len` bytes to stderr.
@@ -296,14 +297,16 @@ impl<'a> SshHosts<'a> {
     }
 
     /// Uploads a file with plain `ssh`, and returns the elapsed time in seconds.
-    fn time_ssh_upload(&self, host: &Host, file_path: &Path, runner: &CommandRunner) -> io::Result<f64> {
+    fn time_ssh_upload(&self, host: &Host, file_path: &Path) -> io::Result<f64> {
         let mut command = self.ssh_command(host, "cat > .titan-bench && rm .titan-bench");
-        runner.run_discarding_output(command.stdin(File::open(file_path)?)).map(|stats| stats.seconds)
+        ProcessStats::measure(command.stdin(File::open(file_path)?)).map(|stats| stats.seconds)
     }
 
     fn round_trip_ms(&self, runner: &CommandRunner) -> io::Result<f64> {
-        let output = runner.run_titan(&self.args_for_first_host("hosts", &["--json"]), "")?;
-        let report: Value = serde_json::from_slice(&output.stdout).map_err(io::Error::other)?;
+        let mut command = Command::new(runner.titan_path());
+        command.args(self.args_for_first_host("hosts", &["--json"])).env_remove("TITAN_CLUSTER");
+        let stats = ProcessStats::measure(command.current_dir(runner.temp_dir()).stdin(Stdio::null()))?;
+        let report: Value = serde_json::from_slice(stats.stdout.as_bytes())?;
         Ok(report["hosts"][0]["round_trip_seconds"].as_f64().unwrap_or_default() * 1e3)
     }
 

@@ -1,52 +1,43 @@
 //! Benchmarks end-to-end rendering of Mandelbrot images, and PNG encoding. The baseline for rendering is the time that
-//! the image's iterations would take at the peak rate of all cores.
+//! the image's iterations would take at the peak rate of the cores that render it.
 
 use std::io;
-use std::time::Duration;
 
 use kernels::benchmark::{self, BenchImage};
 use kernels::mandelbrot::escape::Simd;
+use serde_json::Value;
 
-use crate::Bench;
+use crate::kernel::PEAK_SAMPLE_DURATION;
 use crate::metric::{MetricSpec, Threshold};
+use crate::{Bench, core_count, workloads};
 
-/// How long the peak rate of all cores is measured before each run.
-const PEAK_SAMPLE_DURATION: Duration = Duration::from_secs(1);
+/// With more slots, startup and writing the file would dominate, and the ratio would depend on the number of cores.
+const MAX_RENDER_SLOTS: usize = 2;
 
 /// Width and height of the images in the encoding benchmark.
 const IMAGE_SIDE_PIXELS: u32 = 4096;
 
-/// Selects the preset view named `titan`.
-const TITAN_VIEW_ARGS: &[&str] = &["--view", "titan"];
-/// Selects view C of [`benchmark::BENCH_VIEWS`], a deep spiral. A few of its tiles are much slower than the rest, so a
+/// Renders view C of [`benchmark::BENCH_VIEWS`], a deep spiral. A few of its tiles are much slower than the rest, so a
 /// core can run out of work while they finish. The baseline does not allow for that idle time.
-const VIEW_C_ARGS: &[&str] = &[
-    "--center",
-    "-0.743643887037151,0.131825904205330",
-    "--width",
-    "5.1299e-8",
-    "--size",
-    "2048x2048",
-    "--iterations",
-    "20000",
-];
+const VIEW_C: &str = "run mandelbrot --center -0.743643887037151,0.131825904205330 --width 5.1299e-8 \
+                      --size 2048x2048 --iterations 20000";
 
 /// Runs the image benchmarks. Each [`Threshold`] holds the limit and then the target for the ratio to the baseline.
 pub(crate) fn measure(bench: &mut Bench) -> io::Result<()> {
-    measure_render(bench, "render --view titan, 4096 × 4096", TITAN_VIEW_ARGS, Threshold::AtMost(2.0, 1.5))?;
-    measure_render(bench, "render view C, 2048 × 2048", VIEW_C_ARGS, Threshold::AtMost(1.35, 1.2))?;
+    measure_render(bench, "render --view titan, 4096 × 4096", workloads::TITAN_VIEW, Threshold::AtMost(5.0, 2.5))?;
+    measure_render(bench, "render view C, 2048 × 2048", VIEW_C, Threshold::AtMost(2.7, 1.4))?;
     measure_png_encoding(bench, "titan")?;
     measure_png_encoding(bench, "full")
 }
 
-fn measure_render(bench: &mut Bench, name: &str, view_args: &[&str], threshold: Threshold) -> io::Result<()> {
-    let mut args = vec!["run", "mandelbrot", "-o", "picture.png"];
-    args.extend(view_args);
-    bench.measure(MetricSpec::new(name, "s", "ideal time at peak CPU throughput", threshold), |runner| {
-        let peak_rate = benchmark::peak_iteration_rate(Simd::selected(), Bench::core_count(), PEAK_SAMPLE_DURATION);
-        let (output, summary) = runner.run_local_batch(&args)?;
+fn measure_render(bench: &mut Bench, name: &str, workload: &str, threshold: Threshold) -> io::Result<()> {
+    let slots = core_count().min(MAX_RENDER_SLOTS);
+    bench.measure(MetricSpec::new(name, "s", format!("time at the peak of {slots} core(s)"), threshold), |runner| {
+        let peak_rate = benchmark::peak_iteration_rate(Simd::selected(), slots, PEAK_SAMPLE_DURATION);
+        let stats = runner.run_workload(&format!("{workload} -j{slots} -o image.png --json"), "")?;
+        let summary: Value = serde_json::from_slice(stats.stdout.as_bytes())?;
         let iterations = summary["totals"]["iterations"].as_u64().unwrap_or(0);
-        Ok((output.seconds, iterations as f64 / peak_rate))
+        Ok((stats.seconds, iterations as f64 / peak_rate))
     })
 }
 
@@ -62,7 +53,7 @@ fn measure_png_encoding(bench: &mut Bench, view_name: &str) -> io::Result<()> {
             format!("PNG encoding, view {view_name}, one core"),
             "MB/s",
             baseline_name,
-            Threshold::Informational,
+            Threshold::AtLeast(0.45, 1.0),
         ),
         |_| {
             let titan_stats = image.encode()?;

@@ -15,10 +15,10 @@ use crate::Bench;
 use crate::metric::{MetricSpec, Threshold};
 
 /// How long the peak rate is measured before each run.
-const PEAK_SAMPLE_DURATION: Duration = Duration::from_secs(1);
+pub(crate) const PEAK_SAMPLE_DURATION: Duration = Duration::from_millis(500);
 
 /// Minimum time spent computing a view in each run.
-const MIN_VIEW_DURATION: Duration = Duration::from_secs(1);
+const MIN_VIEW_DURATION: Duration = Duration::from_millis(500);
 
 /// Measures every view with every vector instruction set that the CPU supports.
 pub(crate) fn measure(bench: &mut Bench) -> io::Result<()> {
@@ -37,10 +37,10 @@ pub(crate) fn measure(bench: &mut Bench) -> io::Result<()> {
 /// Returns the limit and the target for a view's iteration rate, as multiples of the peak rate.
 fn threshold_for(view: &BenchView) -> Threshold {
     match view.name {
-        "A" => Threshold::AtLeast(0.65, 0.80),
-        "B" => Threshold::AtLeast(1.3, 1.8),
-        "C" => Threshold::AtLeast(0.80, 0.90),
-        "D" => Threshold::AtLeast(0.50, 0.65),
-        _ => Threshold::Informational,
+        "A" => Threshold::AtLeast(0.3, 0.65),
+        "B" => Threshold::AtLeast(0.7, 1.8),
+        "C" => Threshold::AtLeast(0.45, 0.85),
+        "D" => Threshold::AtLeast(0.28, 0.55),
+        _ => Threshold::AtLeast(4.0, 10.0),
     }
 }

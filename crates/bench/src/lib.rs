@@ -9,24 +9,28 @@
 //! - `array`: a batch of a million tasks.
 //! - `hosts`: startup latency and transfer rates over SSH.
 //!
-//! The sections share these modules:
-//! - `metric`: repeats a measurement, checks it against its threshold and formats the results.
-//! - `runner`: runs Titan and other programs as subprocesses.
-//! - `memory`: tracks the peak memory of a subprocess.
-//! - `hyperqueue`: manages a HyperQueue server and worker.
+//! The sections share these modules, and the benchmarks in `tests/benches` also use the first three:
+//! - `workloads`: the batches that are measured.
+//! - `process`: times a process.
+//! - `metric`: summarizes the runs of a measurement, checks it against its limit and formats the results.
+//! - `memory`: tracks the peak memory of a process.
+//! - `runner`: runs Titan and other programs in a temporary directory.
+//! - `peers`: runs the other tools that Titan is compared with.
 
 #![forbid(unsafe_code)]
 
 mod array;
 mod hosts;
-mod hyperqueue;
 mod image;
 mod kernel;
 mod memory;
 mod metric;
+mod peers;
+mod process;
 mod runner;
 mod startup;
 mod tasks;
+pub mod workloads;
 
 use std::path::PathBuf;
 use std::{fs, io};
@@ -36,7 +40,9 @@ use serde_json::{Value, json};
 use titan_config::cluster::Cluster;
 
 use kernels::mandelbrot::escape::Simd;
-use metric::{Metric, MetricSpec};
+pub use metric::{Metric, MetricSpec, Threshold, format_table};
+use peers::Peer;
+pub use process::{ProcessStats, measure_seconds};
 use runner::CommandRunner;
 
 /// A group of related benchmarks that can be selected on the command line.
@@ -89,7 +95,7 @@ pub struct Bench {
     runner: CommandRunner,
     /// Name of the section that is running.
     current_section: String,
-    metrics: Vec<Metric>,
+    report: BenchReport,
 }
 
 impl Bench {
@@ -98,18 +104,20 @@ impl Bench {
     /// # Errors
     /// Fails if the temporary directory cannot be created.
     pub fn new(options: BenchOptions) -> io::Result<Self> {
-        Ok(Self { options, runner: CommandRunner::new()?, current_section: String::new(), metrics: Vec::new() })
+        Ok(Self {
+            options,
+            runner: CommandRunner::new()?,
+            current_section: String::new(),
+            report: BenchReport::default(),
+        })
     }
 
-    /// Returns a function that kills the background processes and removes the temporary directory. Call it before
-    /// exiting early, when destructors will not run.
+    /// Returns a function that removes the temporary directory. Call it before exiting early, when destructors will
+    /// not run.
     pub fn cleanup_fn(&self) -> impl FnOnce() + Send + use<> {
         let dir = self.runner.temp_dir().to_owned();
-        let background_processes = self.runner.background_processes();
-        move || {
-            background_processes.kill_all();
-            let _ = fs::remove_dir_all(&dir);
-        }
+        // The process is about to exit, so an error could not be handled.
+        move || drop(fs::remove_dir_all(&dir))
     }
 
     /// Runs the selected sections.
@@ -131,12 +139,12 @@ impl Bench {
                 }
             }
         }
-        Ok(BenchReport(self.metrics))
+        Ok(self.report)
     }
 
-    /// Returns the number of cores that the parallel benchmarks use.
-    fn core_count() -> usize {
-        std::thread::available_parallelism().map_or(1, usize::from)
+    /// Returns true if `--peers` is set and `peer` is installed.
+    fn compares_with(&self, peer: Peer) -> bool {
+        self.options.compare_other_tools && peer.is_available(&self.runner)
     }
 
     /// Measures a metric, reports it through `on_progress` and stores it. `take_sample` performs one run, and returns
@@ -146,36 +154,39 @@ impl Bench {
         spec: MetricSpec,
         mut take_sample: impl FnMut(&CommandRunner) -> io::Result<(f64, f64)>,
     ) -> io::Result<()> {
-        let metric =
-            Metric::measure(self.current_section.clone(), spec, self.options.runs, || take_sample(&self.runner))?;
-        (self.options.on_progress)(&metric.progress_message());
-        self.metrics.push(metric);
+        let metric = Metric::measure(spec, self.options.runs, || take_sample(&self.runner))?;
+        (self.options.on_progress)(&metric.in_section(&self.current_section).progress_message());
+        self.report.0.push((self.current_section.clone(), metric));
         Ok(())
     }
 }
 
-/// The metrics of a completed benchmark run.
-#[derive(Debug)]
-pub struct BenchReport(Vec<Metric>);
+/// Returns the number of cores that the parallel benchmarks use.
+fn core_count() -> usize {
+    std::thread::available_parallelism().map_or(1, usize::from)
+}
+
+/// The metrics of a completed benchmark run, each with the name of its section.
+#[derive(Debug, Default)]
+pub struct BenchReport(Vec<(String, Metric)>);
 
 impl BenchReport {
-    /// Returns the total number of metrics, and the number of severe misses: metrics whose ratio to their baseline
-    /// misses its limit by more than a factor of two.
-    pub fn metric_and_severe_miss_counts(&self) -> (usize, usize) {
-        (self.0.len(), self.0.iter().filter(|metric| metric.is_severe_miss()).count())
+    /// Returns the total number of metrics, and the number of those that missed their limit in every run.
+    pub fn metric_and_regression_counts(&self) -> (usize, usize) {
+        (self.0.len(), self.0.iter().filter(|(_, metric)| metric.is_regression()).count())
     }
 
     /// Formats the report as a Markdown table.
     pub fn to_table(&self) -> String {
-        metric::format_table(&self.0)
+        format_table(&self.0.iter().map(|(section, metric)| metric.in_section(section)).collect::<Vec<_>>())
     }
 
     /// Returns the report as JSON, including the machine's core count and instruction set.
     pub fn to_json(&self) -> Value {
         json!({
-            "cores": Bench::core_count(),
+            "cores": core_count(),
             "simd": Simd::selected().name(),
-            "figures": self.0.iter().map(Metric::to_json).collect::<Vec<_>>(),
+            "figures": self.0.iter().map(|(section, metric)| metric.to_json(section)).collect::<Vec<_>>(),
         })
     }
 }

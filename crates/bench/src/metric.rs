@@ -1,23 +1,40 @@
-//! Benchmark metrics: a measured value, its baseline, and the threshold that their ratio should meet.
+//! Benchmark metrics: a measured value, its baseline, and the limit on their ratio.
+//!
+//! A limit must hold for a healthy build on any machine. Its baseline therefore depends on the same resources as the
+//! measurement, and is never another tool, whose speed can change with its version. Ratios still differ between CPUs,
+//! so a limit is about 1.5 times as lax as the worst ratio of a healthy build.
 
 use std::io;
 
 use serde_json::{Value, json};
 
+const COLUMN_NAMES: [&str; 6] = ["Benchmark", "Titan", "Baseline", "Ratio", "Range", "Limit"];
+
 /// The requirement on the ratio of a measured value to its baseline.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub(crate) enum Threshold {
-    /// `AtLeast(limit, target)`: the ratio must be at least `limit`, and should ideally reach `target`.
+pub enum Threshold {
+    /// `AtLeast(limit, target)`: the ratio must be at least `limit`, and reaches `target` on a favorable machine.
     AtLeast(f64, f64),
-    /// `AtMost(limit, target)`: the ratio must be at most `limit`, and should ideally reach `target`.
+    /// `AtMost(limit, target)`: the ratio must be at most `limit`, and reaches `target` on a favorable machine.
     AtMost(f64, f64),
     /// The ratio is reported but not checked.
     Informational,
 }
 
+impl Threshold {
+    /// Returns whether `ratio` is within the limit, or `None` if there is no limit.
+    fn accepts(self, ratio: f64) -> Option<bool> {
+        match self {
+            Self::AtLeast(min, _) => Some(ratio >= min),
+            Self::AtMost(max, _) => Some(ratio <= max),
+            Self::Informational => None,
+        }
+    }
+}
+
 /// Describes what a metric measures, and which baseline it is compared with.
 #[derive(Debug, Clone)]
-pub(crate) struct MetricSpec {
+pub struct MetricSpec {
     name: String,
     unit: &'static str,
     baseline_name: String,
@@ -26,7 +43,7 @@ pub(crate) struct MetricSpec {
 
 impl MetricSpec {
     /// Describes a metric. `baseline_name` names the value to compare against, which has the same `unit`.
-    pub(crate) fn new(
+    pub fn new(
         name: impl Into<String>,
         unit: &'static str,
         baseline_name: impl Into<String>,
@@ -38,9 +55,7 @@ impl MetricSpec {
 
 /// The results of measuring a metric over several runs.
 #[derive(Debug, Clone)]
-pub(crate) struct Metric {
-    /// Name of the benchmark section that the metric belongs to, such as `kernel`.
-    section: String,
+pub struct Metric {
     spec: MetricSpec,
     /// The median of the measured values.
     value: f64,
@@ -55,13 +70,17 @@ impl Metric {
     /// Calls `take_sample` once to warm up, and then `run_count` times. `take_sample` returns the measured value and
     /// the baseline value.
     pub(crate) fn measure(
-        section: String,
         spec: MetricSpec,
         run_count: u32,
         mut take_sample: impl FnMut() -> io::Result<(f64, f64)>,
     ) -> io::Result<Self> {
         take_sample()?;
         let samples: Vec<(f64, f64)> = (0..run_count.max(1)).map(|_| take_sample()).collect::<io::Result<_>>()?;
+        Ok(Self::from_samples(spec, &samples))
+    }
+
+    /// Summarizes one or more runs, each of which has a measured value and a baseline value.
+    pub fn from_samples(spec: MetricSpec, samples: &[(f64, f64)]) -> Self {
         let sorted_values = |select: fn(&(f64, f64)) -> f64| {
             let mut values: Vec<f64> = samples.iter().map(select).collect();
             values.sort_by(f64::total_cmp);
@@ -69,7 +88,14 @@ impl Metric {
         };
         let value = median(&sorted_values(|sample| sample.0));
         let baseline_value = median(&sorted_values(|sample| sample.1));
-        Ok(Self { section, spec, value, baseline_value, ratios: sorted_values(|sample| sample.0 / sample.1) })
+        Self { spec, value, baseline_value, ratios: sorted_values(|sample| sample.0 / sample.1) }
+    }
+
+    /// Returns a copy whose name starts with `section`.
+    pub(crate) fn in_section(&self, section: &str) -> Self {
+        let mut metric = self.clone();
+        metric.spec.name = format!("{section}: {}", self.spec.name);
+        metric
     }
 
     fn ratio(&self) -> f64 {
@@ -81,57 +107,55 @@ impl Metric {
     }
 
     /// Returns whether the median ratio is within the limit, or `None` if the metric has no limit.
-    pub(crate) fn meets_limit(&self) -> Option<bool> {
-        let ratio = self.ratio();
-        match self.spec.threshold {
-            Threshold::AtLeast(min, _) => Some(ratio >= min),
-            Threshold::AtMost(max, _) => Some(ratio <= max),
-            Threshold::Informational => None,
-        }
+    pub fn meets_limit(&self) -> Option<bool> {
+        self.spec.threshold.accepts(self.ratio())
     }
 
-    /// Returns `true` if the ratio misses the limit by more than a factor of two, which is too much to be noise.
-    pub(crate) fn is_severe_miss(&self) -> bool {
-        let ratio = self.ratio();
-        match self.spec.threshold {
-            Threshold::AtLeast(min, _) => ratio < min / 2.0,
-            Threshold::AtMost(max, _) => ratio > max * 2.0,
-            Threshold::Informational => false,
-        }
+    /// Returns true if every run missed the limit. Other load on the machine slows some runs, but a regression slows
+    /// all of them.
+    pub(crate) fn is_regression(&self) -> bool {
+        self.ratios.iter().all(|&ratio| self.spec.threshold.accepts(ratio) == Some(false))
     }
 
-    /// Returns the marker for the table's first column: `!` for a missed limit, and `!!` for a severe miss.
-    fn marker(&self) -> &'static str {
-        match (self.is_severe_miss(), self.meets_limit()) {
-            (true, _) => "!!",
-            (false, Some(false)) => "!",
+    /// Formats the limit, followed by `!` if the median misses it, or by `!!` if every run does.
+    fn format_limit(&self) -> String {
+        let marker = match self.meets_limit() {
+            Some(false) if self.is_regression() => " !!",
+            Some(false) => " !",
             _ => "",
-        }
-    }
-
-    fn format_threshold(&self) -> String {
+        };
         match self.spec.threshold {
-            Threshold::AtLeast(min, target) => format!("≥ {min} ({target})"),
-            Threshold::AtMost(max, target) => format!("≤ {max} ({target})"),
+            Threshold::AtLeast(min, _) => format!("≥ {min}{marker}"),
+            Threshold::AtMost(max, _) => format!("≤ {max}{marker}"),
             Threshold::Informational => String::new(),
         }
     }
 
+    fn format_value(&self, value: f64) -> String {
+        format!("{} {}", format_number(value), self.spec.unit)
+    }
+
     /// Formats the metric as a one-line progress message.
     pub(crate) fn progress_message(&self) -> String {
-        format!(
-            "{}: {}: {} {}, {:.2} × {}",
-            self.section,
-            self.spec.name,
-            format_number(self.value),
-            self.spec.unit,
-            self.ratio(),
-            self.spec.baseline_name
-        )
+        let MetricSpec { name, baseline_name, .. } = &self.spec;
+        format!("{name}: {}, {} × {baseline_name}", self.format_value(self.value), format_number(self.ratio()))
+    }
+
+    fn table_row(&self) -> [String; COLUMN_NAMES.len()] {
+        let (min_ratio, max_ratio) = self.ratio_range();
+        let range = format!("{} to {}", format_number(min_ratio), format_number(max_ratio));
+        [
+            self.spec.name.clone(),
+            self.format_value(self.value),
+            format!("{}: {}", self.spec.baseline_name, self.format_value(self.baseline_value)),
+            format_number(self.ratio()),
+            if self.ratios.len() == 1 { "one run".to_owned() } else { range },
+            self.format_limit(),
+        ]
     }
 
     /// Returns the JSON object that docs/reference/json.md describes.
-    pub(crate) fn to_json(&self) -> Value {
+    pub(crate) fn to_json(&self, section: &str) -> Value {
         let (min, max, target) = match self.spec.threshold {
             Threshold::AtLeast(min, target) => (Some(min), None, Some(target)),
             Threshold::AtMost(max, target) => (None, Some(max), Some(target)),
@@ -140,7 +164,7 @@ impl Metric {
         let (min_ratio, max_ratio) = self.ratio_range();
         json!({
             // The `image` section was released as `picture`, so the JSON output keeps that name for compatibility.
-            "section": if self.section == "image" { "picture" } else { &self.section },
+            "section": if section == "image" { "picture" } else { section },
             "name": self.spec.name,
             "measured": self.value,
             "unit": self.spec.unit,
@@ -162,24 +186,13 @@ impl Metric {
     }
 }
 
-/// Formats the metrics as a Markdown table.
-pub(crate) fn format_table(metrics: &[Metric]) -> String {
-    let header = ["", "benchmark", "measured", "baseline", "ratio", "range", "limit (target)"].map(str::to_owned);
-    let mut rows = vec![header];
-    rows.extend(metrics.iter().map(|metric| {
-        let (min_ratio, max_ratio) = metric.ratio_range();
-        [
-            metric.marker().to_owned(),
-            format!("{}: {}", metric.section, metric.spec.name),
-            format!("{} {}", format_number(metric.value), metric.spec.unit),
-            format!("{}: {} {}", metric.spec.baseline_name, format_number(metric.baseline_value), metric.spec.unit),
-            format!("{:.2}", metric.ratio()),
-            format!("{min_ratio:.2} to {max_ratio:.2}"),
-            metric.format_threshold(),
-        ]
-    }));
+/// Formats the metrics as a Markdown table. The last column is left out if no metric has a limit.
+pub fn format_table(metrics: &[Metric]) -> String {
+    let mut rows = vec![COLUMN_NAMES.map(str::to_owned)];
+    rows.extend(metrics.iter().map(Metric::table_row));
+    let column_count = COLUMN_NAMES.len() - usize::from(metrics.iter().all(|metric| metric.meets_limit().is_none()));
     let column_widths: Vec<usize> =
-        (0..7).map(|column| rows.iter().map(|row| row[column].chars().count()).max().unwrap_or(0)).collect();
+        (0..column_count).map(|column| rows.iter().map(|row| row[column].chars().count()).max().unwrap_or(0)).collect();
     let separator = column_widths.iter().map(|width| format!("|{}", "-".repeat(width + 2))).collect::<String>() + "|\n";
     let mut text = String::new();
     for (index, row) in rows.iter().enumerate() {
@@ -199,62 +212,69 @@ fn median(sorted: &[f64]) -> f64 {
     f64::midpoint(sorted[(sorted.len() - 1) / 2], sorted[sorted.len() / 2])
 }
 
-/// Formats a number with about three significant digits.
+/// Formats a number with two or three significant digits.
 fn format_number(value: f64) -> String {
-    match value.abs() {
-        magnitude if magnitude >= 100.0 => format!("{value:.0}"),
-        magnitude if magnitude >= 10.0 => format!("{value:.1}"),
-        magnitude if magnitude >= 1.0 => format!("{value:.2}"),
-        _ => format!("{value:.3}"),
-    }
+    let decimal_count = [100.0, 10.0, 0.1].iter().filter(|&&magnitude| value.abs() < magnitude).count();
+    format!("{value:.decimal_count$}")
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn test_metric(ratio: f64, threshold: Threshold) -> Metric {
-        let spec = MetricSpec::new("view A", "Giter/s", "single-core peak", threshold);
-        let ratios = vec![ratio - 0.1, ratio, ratio + 0.1];
-        Metric { section: "kernel".to_owned(), spec, value: 4.4321, baseline_value: 7.5, ratios }
+    const MIN_RATE: Threshold = Threshold::AtLeast(0.5, 0.8);
+    const MAX_TIME: Threshold = Threshold::AtMost(2.0, 1.0);
+
+    fn spec(threshold: Threshold) -> MetricSpec {
+        MetricSpec::new("view A", "Giter/s", "single-core peak", threshold)
+    }
+
+    fn metric(threshold: Threshold, ratios: &[f64]) -> Metric {
+        Metric::from_samples(spec(threshold), &ratios.iter().map(|ratio| (ratio * 8.0, 8.0)).collect::<Vec<_>>())
+    }
+
+    /// Returns whether the median meets the limit, and whether `--check` fails.
+    fn verdict(threshold: Threshold, ratios: &[f64]) -> (Option<bool>, bool) {
+        let metric = metric(threshold, ratios);
+        (metric.meets_limit(), metric.is_regression())
     }
 
     #[test]
-    fn miss_is_severe_only_beyond_factor_of_two() {
-        assert_eq!(test_metric(0.7, Threshold::AtLeast(0.65, 0.8)).meets_limit(), Some(true));
-        let missed_metric = test_metric(0.4, Threshold::AtLeast(0.65, 0.8));
-        assert_eq!(
-            (missed_metric.meets_limit(), missed_metric.is_severe_miss(), missed_metric.marker()),
-            (Some(false), false, "!")
-        );
-        assert!(test_metric(0.3, Threshold::AtLeast(0.65, 0.8)).is_severe_miss());
-        assert!(
-            !test_metric(3.9, Threshold::AtMost(2.0, 1.5)).is_severe_miss()
-                && test_metric(4.1, Threshold::AtMost(2.0, 1.5)).is_severe_miss()
-        );
-        assert_eq!(
-            (
-                test_metric(9.0, Threshold::Informational).meets_limit(),
-                test_metric(9.0, Threshold::Informational).is_severe_miss()
-            ),
-            (None, false)
-        );
+    fn missing_the_limit_in_every_run_is_a_regression() {
+        assert_eq!(verdict(MIN_RATE, &[0.49, 0.45, 0.48]), (Some(false), true));
+        assert_eq!(verdict(MAX_TIME, &[2.1, 2.3, 2.2]), (Some(false), true));
+        assert_eq!(verdict(MAX_TIME, &[2.1]), (Some(false), true));
+    }
+
+    #[test]
+    fn noisy_runs_are_not_a_regression() {
+        assert_eq!(verdict(MIN_RATE, &[0.7, 0.1, 0.6]), (Some(true), false));
+        assert_eq!(verdict(MIN_RATE, &[0.2, 0.1, 0.5]), (Some(false), false));
+        assert_eq!(verdict(MAX_TIME, &[9.0, 2.0, 9.0]), (Some(false), false));
+    }
+
+    #[test]
+    fn slow_machine_is_not_a_regression() {
+        assert!(!Metric::from_samples(spec(MAX_TIME), &[(150.0, 100.0), (1500.0, 1000.0)]).is_regression());
+    }
+
+    #[test]
+    fn metric_without_limit_is_never_a_regression() {
+        assert_eq!(verdict(Threshold::Informational, &[0.001]), (None, false));
     }
 
     #[test]
     fn warm_up_run_is_excluded() {
-        let spec = test_metric(1.0, Threshold::Informational).spec;
         let mut samples = [(100.0, 1.0), (3.0, 2.0), (1.0, 1.0), (2.0, 1.0)].into_iter();
-        let metric = Metric::measure("kernel".to_owned(), spec.clone(), 3, || Ok(samples.next().unwrap())).unwrap();
-        let Metric { value, baseline_value, ratios, .. } = metric;
+        let Metric { value, baseline_value, ratios, .. } =
+            Metric::measure(spec(MAX_TIME), 3, || Ok(samples.next().unwrap())).unwrap();
         assert_eq!((value, baseline_value, ratios), (2.0, 1.0, vec![1.0, 1.5, 2.0]));
-        assert!(Metric::measure("kernel".to_owned(), spec, 3, || Err(io::Error::other("no"))).is_err());
+        assert!(Metric::measure(spec(MAX_TIME), 3, || Err(io::Error::other("no"))).is_err());
     }
 
     #[test]
     fn json_uses_released_name_of_image_section() {
-        let metric = Metric { section: "image".to_owned(), ..test_metric(1.0, Threshold::Informational) };
-        assert_eq!(metric.to_json()["section"], "picture");
+        assert_eq!(metric(MAX_TIME, &[1.0]).to_json("image")["section"], "picture");
     }
 
     #[test]
@@ -264,7 +284,11 @@ mod tests {
 
     #[test]
     fn formats_markdown_table() {
-        let metrics = [test_metric(0.59, Threshold::AtLeast(0.65, 0.8)), test_metric(9.0, Threshold::Informational)];
-        insta::assert_snapshot!(format_table(&metrics));
+        let metrics = [
+            metric(MIN_RATE, &[0.3, 0.4, 0.6]),
+            metric(MAX_TIME, &[12.5, 150.0]),
+            metric(Threshold::Informational, &[0.012]),
+        ];
+        insta::assert_snapshot!(format_table(&metrics) + "\n" + &format_table(&metrics[2..]));
     }
 }

@@ -19,8 +19,8 @@ Examples:
   titan bench tasks start --peers  compare with other installed tools
   titan bench hosts -S render1     compare startup and transfers with plain ssh
 
-In the table, '!' marks a ratio that misses its limit.
-'!!' marks a ratio that misses its limit by more than a factor of two.
+In the table, '!' marks a median ratio that misses its limit, which other load can cause.
+'!!' marks a ratio that misses its limit in every run.
 The exit code is 1 if a benchmark cannot run, or if --check finds a ratio marked '!!'.";
 
 /// Benchmark Titan against baselines measured in the same run
@@ -33,7 +33,7 @@ pub(crate) struct BenchArgs {
     /// Number of runs per benchmark, after one warm-up run; the median is reported
     #[arg(long, value_name = "N", default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..=1000))]
     runs: u32,
-    /// Also benchmark xargs, GNU parallel, HyperQueue, Slurm and Dask, if installed
+    /// Also benchmark xargs, GNU parallel, Slurm, and the Python packages of HyperQueue and Dask, if installed
     #[arg(long = "peers", value_name = "PEERS")]
     compare_other_tools: bool,
     /// Comma-separated hosts for the 'hosts' section
@@ -42,7 +42,7 @@ pub(crate) struct BenchArgs {
     /// Cluster file for the 'hosts' section; --hosts selects from it
     #[arg(long, value_name = "FILE")]
     cluster: Option<PathBuf>,
-    /// Exit with code 1 if a ratio misses its limit by more than a factor of two
+    /// Exit with code 1 if a ratio misses its limit in every run
     #[arg(long)]
     check: bool,
     /// Print the result as a JSON object
@@ -64,12 +64,11 @@ pub(super) fn run(args: &BenchArgs) -> Result<u8, CliError> {
     } else {
         print(results.to_table())?
     };
-    match results.metric_and_severe_miss_counts() {
-        (metric_count, severe_miss_count) if args.check && severe_miss_count > 0 => {
-            let message = format!(
-                "{severe_miss_count} of {metric_count} benchmarks missed their limit by more than a factor of two"
-            );
-            Err(CliError::with_hint(exit::TASKS_FAILED, message, "see the rows marked '!!' in the table"))
+    match results.metric_and_regression_counts() {
+        (metric_count, regression_count) if args.check && regression_count > 0 => {
+            let message = format!("{regression_count} of {metric_count} benchmarks missed their limit in every run");
+            let hint = "see the rows marked '!!' in the table; if the machine was busy, repeat them when it is idle";
+            Err(CliError::with_hint(exit::TASKS_FAILED, message, hint))
         }
         _ => Ok(exit::SUCCESS),
     }

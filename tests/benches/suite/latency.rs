@@ -1,18 +1,16 @@
-//! Measures user-visible latencies, and prints each one with its ratio to the duration of a one-task batch. Fails if a
-//! median exceeds its limit.
+//! Measures user-visible latencies, and fails if a median exceeds its limit.
 
-use std::process::ExitCode;
-use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use std::{io, thread};
 
 use kernels::{CancelFlag, PlanRequest};
+use titan_bench::measure_seconds;
 use titan_tests::test_cluster::{ClusterFileBuilder, TestCluster};
 use titan_tests::test_env::process::send_signal;
 use titan_tests::test_env::{TestEnv, TestProcess, WAIT_TIMEOUT};
 use titan_tests::testbed::{self, Signal, Testbed, wait_until};
 
-/// Number of measurements per case.
-const RUN_COUNT: usize = 5;
+use crate::suite::Suite;
 
 const EXIT_CODE_NO_WORKERS: i32 = 3;
 const EXIT_CODE_INTERRUPTED: i32 = 130;
@@ -80,37 +78,18 @@ const TESTBED_CASES: [LatencyCase; 6] = [
     LatencyCase { name: "test rig: tear down", measure: time_teardown, limit_ms: 5_000 },
 ];
 
-fn main() -> ExitCode {
-    let baseline = measure_median(|| time_titan("map true ::: 1"));
-    println!("{:45} {baseline:>9.1?}", "baseline: one task");
-    let mut exit_code = ExitCode::SUCCESS;
+pub(crate) fn measure(suite: &mut Suite<'_>) -> io::Result<()> {
     for LatencyCase { name, measure, limit_ms } in
         LOCAL_CASES.iter().chain(if testbed::should_skip() { &[][..] } else { &TESTBED_CASES })
     {
-        let latency = measure_median(*measure);
-        println!("{name:45} {latency:>9.1?} {:6.1}x  (limit {limit_ms} ms)", latency.div_duration_f64(baseline));
-        if latency > Duration::from_millis(*limit_ms) {
-            exit_code = ExitCode::FAILURE;
-        }
+        let latencies_ms = suite.repeat(|| Ok(measure().as_secs_f64() * 1e3))?;
+        suite.add_limited(name, "ms", &latencies_ms, *limit_ms as f64);
     }
-    exit_code
-}
-
-fn measure_median(measure: fn() -> Duration) -> Duration {
-    let mut samples: [Duration; RUN_COUNT] = std::array::from_fn(|_| measure());
-    samples.sort();
-    samples[RUN_COUNT / 2]
+    Ok(())
 }
 
 fn time<T>(action: impl FnOnce() -> T) -> Duration {
-    let started_at = Instant::now();
-    action();
-    started_at.elapsed()
-}
-
-fn time_titan(args: &str) -> Duration {
-    let env = TestEnv::new();
-    time(|| env.run_titan(args).assert_exit_code(0))
+    Duration::from_secs_f64(measure_seconds(action).0)
 }
 
 /// Cancels a kernel task after `delay_ms`, and returns the time that the task takes to stop.
@@ -131,7 +110,8 @@ fn time_kernel_cancel(kernel_name: &str, options: &[(&str, &str)], delay_ms: u64
 }
 
 fn time_small_image() -> Duration {
-    time_titan("run mandelbrot --size 64x64 --tiles 2x2")
+    let env = TestEnv::new();
+    time(|| env.run_titan("run mandelbrot --size 64x64 --tiles 2x2").assert_exit_code(0))
 }
 
 /// Starts two local agents with one long task each, and waits until both tasks are running.

@@ -1,28 +1,35 @@
-//! Counts the bytes that cross the one slow link between a laptop and hosts that are fast to each other, and checks
-//! them against limits. Uses real sshd in network namespaces, and needs root.
+//! Transfers over the one slow link between a laptop and hosts that are fast to each other. [`check_limits`] counts the
+//! bytes of all [`CASES`], and [`compare_with_peers`] times some of them against other tools.
 //!
-//! `cargo bench --workspace --bench uplink [-- [NAME…] [--attached | --detached] [--mbit=RATE]]` runs the entries of
-//! [`CASES`] whose names start with a `NAME`, or all of them. The link has 20 Mbit/s in each direction by default. A
-//! detached case runs `--detach` and then `titan attach`. The hosts already have the executables.
+//! A detached case runs `--detach` and then `titan attach`. The hosts already have the executables.
 
+use std::cell::Cell;
 use std::fmt::Write as _;
 use std::io::{Seek, Write as _};
 use std::os::unix::process::CommandExt;
-use std::process::{Command, ExitCode, Stdio};
+use std::process::{Command, Stdio};
+use std::sync::LazyLock;
 use std::time::{Duration, Instant};
-use std::{env, fs, panic};
+use std::{fs, io, panic};
 
 use rustix::process::{Pid, Signal, kill_process_group};
 use titan_random::SeededRng;
 use titan_tests::program::titan_path;
 use titan_tests::test_env::{ProcessOutput, TestProcess};
-use titan_tests::testbed::{self, LinkTraffic, TestHost, Testbed, poll_until, wait_until};
+use titan_tests::testbed::{LinkTraffic, TestHost, Testbed, poll_until, wait_until};
+
+use crate::script::Shell;
+use crate::suite::{Cost, Quantity, Suite, TIME, TRAFFIC};
 
 const MB: usize = 1_000_000;
 const CSV_BYTES: usize = 40 * MB;
 /// The size of the incompressible file that is edited, or whose transfer is cut.
 const RANDOM_BYTES: usize = 20 * MB;
 const EDIT_BYTES: usize = 1_000;
+const SMALL_FILE_COUNT: usize = 40;
+const SMALL_FILE_BYTES: usize = 50_000;
+/// The size of the incompressible input that all hosts need.
+const SHARED_BYTES: usize = 4 * MB;
 const CHAIN_COUNT: usize = 8;
 /// The size of each of a chain's two intermediate files.
 const INTERMEDIATE_BYTES: usize = 5 * MB;
@@ -37,7 +44,7 @@ const DOWNLOAD_ARGS: [&str; 7] = ["map", "-o", "{}", "-s", "cat ~/data > {}", ":
 /// Runs a case, verifies its results and returns its limit.
 type Case = fn(&mut Run) -> Limit;
 
-const CASES: [(&str, Case); 18] = [
+const CASES: [(&str, Case); 20] = [
     ("csv-input", csv_input),
     ("csv-output", csv_output),
     ("csv-stdout", csv_stdout),
@@ -47,6 +54,8 @@ const CASES: [(&str, Case); 18] = [
     ("edit-overwrite", |run| edited_input(run, RANDOM_BYTES / 3, EDIT_BYTES)),
     ("edit-insert", |run| edited_input(run, RANDOM_BYTES / 3, 0)),
     ("unchanged", unchanged_input),
+    ("small-files", small_files),
+    ("shared-input", shared_input),
     ("chains", chains),
     ("slow-output", slow_output),
     ("first-task", first_task),
@@ -57,6 +66,56 @@ const CASES: [(&str, Case); 18] = [
     ("cut-download-ctrl-c", |run| cut_download(run, Interruption::CtrlC)),
     ("cut-download-early", |run| cut_download(run, Interruption::EarlyCtrlC)),
 ];
+
+/// A case, and a script that does the same work with another tool, on the files that the case has left.
+struct Comparison {
+    case_name: &'static str,
+    title: &'static str,
+    peer_name: &'static str,
+    peer_script: &'static str,
+    quantities: &'static [Quantity],
+}
+
+const COMPARISONS: [Comparison; 5] = [
+    Comparison {
+        case_name: "small-files",
+        title: "40 files of 50 kB to two hosts and back",
+        peer_name: "`parallel --trc`",
+        peer_script: "parallel -j2 -S alpha,beta --trc {}.out 'sort {} > {}.out' ::: *.csv",
+        quantities: &[TIME],
+    },
+    Comparison {
+        case_name: "shared-input",
+        title: "A 4 MB input for four hosts",
+        peer_name: "`parallel --basefile`",
+        peer_script: "parallel -S alpha,beta,gamma,delta --basefile data --nonall cksum data",
+        quantities: &[TIME],
+    },
+    Comparison {
+        case_name: "csv-input",
+        title: "40 MB of CSV as an input",
+        peer_name: "`rsync -z`",
+        peer_script: "rsync -z data alpha: && ssh alpha cksum data",
+        quantities: &[TIME, TRAFFIC],
+    },
+    Comparison {
+        case_name: "csv-output",
+        title: "40 MB of CSV as an output",
+        peer_name: "`rsync -z`",
+        peer_script: "rm copy; ssh alpha 'cat data > copy' && rsync -z alpha:copy .",
+        quantities: &[TIME],
+    },
+    Comparison {
+        case_name: "edit-insert",
+        title: "1 kB inserted into an input of 20 MB",
+        peer_name: "`rsync -z`",
+        peer_script: "rsync -z data alpha: && ssh alpha cksum data",
+        quantities: &[TIME, TRAFFIC],
+    },
+];
+
+/// Lets other tools log in only once to each host, as Titan does.
+const SHARED_CONNECTIONS: &str = "Host *\n    ControlMaster auto\n    ControlPath ~/.ssh/%h\n    ControlPersist 60\n";
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Mode {
@@ -94,61 +153,57 @@ enum Interruption {
     EarlyCtrlC,
 }
 
-fn main() -> ExitCode {
-    let args = env::args().skip(1).filter(|arg| arg != "--bench");
-    let mut modes = vec![("attached", Mode::Attached), ("detached", Mode::Detached)];
-    let mut names = Vec::new();
-    let mut mbit_per_second = 20.0;
-    for arg in args {
-        if let Some(rate) = arg.strip_prefix("--mbit=").and_then(|rate| rate.parse::<f64>().ok()) {
-            mbit_per_second = rate;
-        } else if let Some(&mode) = modes.iter().find(|(name, _)| arg.strip_prefix("--") == Some(name)) {
-            modes = vec![mode];
-        } else if CASES.iter().any(|(name, _)| name.starts_with(&arg)) {
-            names.push(arg);
-        } else {
-            eprintln!("error: unknown argument '{arg}'; the cases are {}", CASES.map(|(name, _)| name).join(", "));
-            return ExitCode::FAILURE;
-        }
-    }
-    if testbed::should_skip() {
-        return ExitCode::SUCCESS;
-    }
-    println!("| Case | Mode | Sent | Received | Limit | Time | Result |\n|---|---|---|---|---|---|---|");
-    let mut exit_code = ExitCode::SUCCESS;
-    for (name, case) in CASES {
-        let is_selected = names.is_empty() || names.iter().any(|prefix| name.starts_with(prefix));
-        for &(mode_name, mode) in modes.iter().filter(|_| is_selected) {
-            // A failed case has printed its reason, and must not hide the results of the others.
-            let (cells, is_met) = panic::catch_unwind(|| measure(case, mode, (mbit_per_second * 1e3) as u32))
-                .unwrap_or_else(|_| ("| | |".to_owned(), false));
-            println!("| {name} | {mode_name} | {cells} | {} |", if is_met { "ok" } else { "FAILED" });
-            if !is_met {
-                exit_code = ExitCode::FAILURE;
+pub(crate) fn check_limits(suite: &mut Suite<'_>) -> io::Result<()> {
+    let mbit_per_second = suite.options.mbit_per_second;
+    for (case_name, case) in CASES {
+        for (mode_name, mode) in [("attached", Mode::Attached), ("detached", Mode::Detached)] {
+            if !suite.selects(case_name) && !suite.selects(mode_name) {
+                continue;
             }
+            let name = format!("{case_name}, {mode_name}");
+            let measure = || {
+                let mut run = Run::new(mode, mbit_per_second);
+                let Limit(direction, limit_bytes) = case(&mut run);
+                (direction, direction.bytes(run.final_traffic.unwrap_or_else(|| run.traffic())), limit_bytes)
+            };
+            // A failed case has printed its reason, and must not hide the results of the others.
+            let Ok((direction, bytes, limit_bytes)) = panic::catch_unwind(measure) else {
+                suite.add_failure(&name);
+                continue;
+            };
+            let counted = match direction {
+                Direction::Up => "sent",
+                Direction::Down => "received",
+                Direction::Both => "in total",
+            };
+            suite.add_limited(&format!("{name}, {counted}"), "MB", &[to_megabytes(bytes)], to_megabytes(limit_bytes));
         }
     }
-    exit_code
+    Ok(())
 }
 
-/// Runs a case on a new testbed. Returns its table cells, and whether it stayed within its limit.
-fn measure(case: Case, mode: Mode, kbit_per_second: u32) -> (String, bool) {
-    let testbed = Testbed::new(4);
-    let start = (Instant::now(), testbed.client().traffic());
-    // One host makes the bytes of an attached batch independent of placement. A detached batch has three replicas.
-    let host_count = if mode == Mode::Attached { 1 } else { 3 };
-    let mut run = Run { testbed, mode, host_count, kbit_per_second, start, final_traffic: None };
-    let Limit(direction, limit_bytes) = case(&mut run);
-    let traffic = run.final_traffic.unwrap_or_else(|| run.traffic());
-    let [sent, received, limit] = [Direction::Up.bytes(traffic), Direction::Down.bytes(traffic), limit_bytes]
-        .map(|bytes| format!("{:.3} MB", bytes as f64 / MB as f64));
-    let counted = match direction {
-        Direction::Up => "sent",
-        Direction::Down => "received",
-        Direction::Both => "in total",
-    };
-    let seconds = run.start.0.elapsed().as_secs_f64();
-    (format!("{sent} | {received} | {limit} {counted} | {seconds:.1} s"), direction.bytes(traffic) <= limit_bytes)
+pub(crate) fn compare_with_peers(suite: &mut Suite<'_>) -> io::Result<()> {
+    for Comparison { case_name, title, peer_name, peer_script, quantities } in COMPARISONS {
+        if !suite.selects(case_name) {
+            continue;
+        }
+        let (_, case) = CASES.into_iter().find(|(name, _)| *name == case_name).expect("the case exists");
+        let runs = suite.repeat(|| {
+            let mut run = Run::new(Mode::Attached, suite.options.mbit_per_second);
+            case(&mut run);
+            let seconds = (run.batch_end.get() - run.start.0).as_secs_f64();
+            let titan_cost = Cost { seconds, link_megabytes: run.total_megabytes(), ..Cost::default() };
+            run.testbed.client().prepend_ssh_config(SHARED_CONNECTIONS);
+            let peer_cost = run.testbed.run_script(peer_script)?;
+            Ok((titan_cost, Cost { link_megabytes: run.total_megabytes() - titan_cost.link_megabytes, ..peer_cost }))
+        })?;
+        suite.add_costs(title, peer_name, quantities, &runs);
+    }
+    Ok(())
+}
+
+fn to_megabytes(bytes: usize) -> f64 {
+    bytes as f64 / MB as f64
 }
 
 /// One case in one mode.
@@ -162,9 +217,20 @@ struct Run {
     start: (Instant, LinkTraffic),
     /// The measured traffic, if the measurement has ended before the case.
     final_traffic: Option<LinkTraffic>,
+    /// When the latest batch ended, which is before the case verifies its results.
+    batch_end: Cell<Instant>,
 }
 
 impl Run {
+    fn new(mode: Mode, mbit_per_second: f64) -> Self {
+        let testbed = Testbed::new(4);
+        let start = (Instant::now(), testbed.client().traffic());
+        // One host makes the bytes of an attached batch independent of placement. A detached batch has three replicas.
+        let host_count = if mode == Mode::Attached { 1 } else { 3 };
+        let kbit_per_second = (mbit_per_second * 1e3) as u32;
+        Self { testbed, mode, host_count, kbit_per_second, start, final_traffic: None, batch_end: Cell::new(start.0) }
+    }
+
     /// Installs the executables on the hosts, then limits the link and starts counting.
     fn start_measuring(&mut self) {
         self.run_batch(&["map", "--each-host", "true"]);
@@ -180,14 +246,18 @@ impl Run {
         }
     }
 
+    fn total_megabytes(&self) -> f64 {
+        to_megabytes(Direction::Both.bytes(self.traffic()))
+    }
+
     fn hosts(&self) -> &[TestHost] {
         &self.testbed.hosts()[..self.host_count]
     }
 
     fn titan(&self, args: &[&str]) -> Command {
-        let mut command = self.testbed.command(titan_path());
+        let mut command = self.testbed.shell_command(&titan_path().to_string_lossy());
         // A terminal sends Ctrl-C to the whole process group.
-        command.args(args).current_dir(self.testbed.client().work_dir()).stdin(Stdio::null()).process_group(0);
+        command.args(args).stdin(Stdio::null()).process_group(0);
         command
     }
 
@@ -206,10 +276,12 @@ impl Run {
 
     /// Returns the stdout of a batch's tasks, given that of the command that started it.
     fn finish_batch(&self, stdout: Vec<u8>) -> Vec<u8> {
-        match self.mode {
+        let stdout = match self.mode {
             Mode::Attached => stdout,
             Mode::Detached => run_checked(self.titan(&["attach"])),
-        }
+        };
+        self.batch_end.set(Instant::now());
+        stdout
     }
 
     /// Runs `command`, and interrupts it when a part of [`RANDOM_BYTES`] has crossed the link. After Ctrl-C, runs
@@ -296,8 +368,8 @@ fn assert_checksum(stdout: &[u8], content: &[u8]) {
     assert!(stdout.starts_with(expected.trim_ascii_end()), "wrong checksum: {}", String::from_utf8_lossy(stdout));
 }
 
-/// Returns a table of sensor readings, and the limit for its transfer.
-fn csv_with_limit() -> (Vec<u8>, Limit) {
+/// A table of sensor readings, and its size after `gzip -6`.
+static CSV: LazyLock<(Vec<u8>, usize)> = LazyLock::new(|| {
     let mut rng = SeededRng::new(1);
     let mut csv = String::new();
     let mut row = 0;
@@ -311,7 +383,12 @@ fn csv_with_limit() -> (Vec<u8>, Limit) {
         row += 1;
     }
     let gzip_bytes = filter("gzip -6", csv.as_bytes()).len();
-    (csv.into_bytes(), Limit(Direction::Both, gzip_bytes * 3 / 2))
+    (csv.into_bytes(), gzip_bytes)
+});
+
+/// Returns the table, and the limit for its transfer.
+fn csv_with_limit() -> (&'static [u8], Limit) {
+    (&CSV.0, Limit(Direction::Both, CSV.1 * 3 / 2))
 }
 
 fn random_file() -> Vec<u8> {
@@ -321,13 +398,13 @@ fn random_file() -> Vec<u8> {
 fn csv_input(run: &mut Run) -> Limit {
     let (csv, limit) = csv_with_limit();
     run.start_measuring();
-    run.upload(&csv);
+    run.upload(csv);
     limit
 }
 
 fn csv_output(run: &mut Run) -> Limit {
     let (csv, limit) = csv_with_limit();
-    run.write_on_hosts(&csv);
+    run.write_on_hosts(csv);
     run.start_measuring();
     run.run_batch(&DOWNLOAD_ARGS);
     assert!(run.read("copy") == csv, "the output differs");
@@ -336,7 +413,7 @@ fn csv_output(run: &mut Run) -> Limit {
 
 fn csv_stdout(run: &mut Run) -> Limit {
     let (csv, limit) = csv_with_limit();
-    run.write_on_hosts(&csv);
+    run.write_on_hosts(csv);
     run.start_measuring();
     assert!(run.run_batch(&["map", "-s", "cat ~/{}", ":::", "data"]) == csv, "stdout differs");
     limit
@@ -353,12 +430,12 @@ fn csv_pipe(run: &mut Run) -> Limit {
 /// Runs the batch `args`, which prints the checksum of each chunk of the file `data` or of stdin.
 fn split_csv(run: &mut Run, args: &[&str]) -> Limit {
     let (csv, limit) = csv_with_limit();
-    run.write("data", &csv);
+    run.write("data", csv);
     run.start_measuring();
     let mut command = run.start_command(args);
     command.stdin(fs::File::open(run.testbed.client().work_dir().join("data")).expect("the file was written"));
     let stdout = run.finish_batch(run_checked(command));
-    let mut rest = &csv[..];
+    let mut rest = csv;
     for line in String::from_utf8_lossy(&stdout).lines() {
         let chunk_bytes = line.split_once(' ').and_then(|(_, size)| size.parse().ok()).expect("cksum prints a size");
         assert_checksum(line.as_bytes(), rest.split_off(..chunk_bytes).expect("the chunks fit in the file"));
@@ -371,6 +448,8 @@ fn split_csv(run: &mut Run, args: &[&str]) -> Limit {
 fn edited_input(run: &mut Run, offset: usize, replaced_bytes: usize) -> Limit {
     let mut content = random_file();
     run.upload(&content);
+    // This is the old version for rsync.
+    run.write_on_hosts(&content);
     content.splice(offset..offset + replaced_bytes, SeededRng::new(3).bytes(EDIT_BYTES));
     run.start_measuring();
     run.upload(&content);
@@ -386,6 +465,32 @@ fn unchanged_input(run: &mut Run) -> Limit {
     run.final_traffic = Some(run.traffic());
     assert_checksum(&run.finish_batch(stdout), &content);
     Limit(Direction::Both, MB / 10)
+}
+
+fn small_files(run: &mut Run) -> Limit {
+    let files: Vec<_> =
+        (0..SMALL_FILE_COUNT).map(|index| format!("{index}.csv")).zip(CSV.0.chunks(SMALL_FILE_BYTES)).collect();
+    let mut args = vec!["map", "--trc", "{}.out", "-s", "sort {} > {}.out", ":::"];
+    for (name, content) in &files {
+        run.write(name, content);
+        args.push(name);
+    }
+    run.host_count = run.host_count.max(2);
+    run.start_measuring();
+    run.run_batch(&args);
+    for (name, content) in &files {
+        assert!(run.read(&format!("{name}.out")).len() >= content.len(), "the output of {name} is incomplete");
+    }
+    Limit(Direction::Both, SMALL_FILE_COUNT * SMALL_FILE_BYTES)
+}
+
+fn shared_input(run: &mut Run) -> Limit {
+    let content = SeededRng::new(2).bytes(SHARED_BYTES);
+    run.write("data", &content);
+    run.host_count = 4;
+    run.start_measuring();
+    assert_checksum(&run.run_batch(&["map", "--base", "data", "--each-host", "cksum", "data"]), &content);
+    Limit(Direction::Up, run.host_count * SHARED_BYTES * 11 / 10)
 }
 
 fn chains(run: &mut Run) -> Limit {
