@@ -4,6 +4,7 @@ use std::fs;
 use std::path::Path;
 
 use rustix::process::Signal;
+use titan_tests::test_env::shell_hosts::write_shell_cluster;
 use titan_tests::test_env::{TestEnv, TestProcess, WAIT_TIMEOUT, batches};
 use titan_tests::testbed::wait_until;
 
@@ -309,6 +310,28 @@ ready = { shell = "true" }
     assert!(status.contains("web 1 ready on localhost"), "{status}");
     env.run_titan(&format!("cancel {batch_id}")).assert_exit_code(0);
     env.wait_for_cleanup();
+}
+
+#[test]
+fn log_of_detached_service_outlives_cancel_and_download() {
+    let env = env_with_batch_file(
+        r#"
+[[service]]
+name = "web"
+shell = "trap 'echo stopped; exit' TERM; echo started; while :; do sleep 0.05; done"
+ready = { shell = "true" }
+"#,
+    );
+    write_shell_cluster(&env, &["alpha"], 1);
+    env.run_titan("batch --detach --cluster c.toml b.toml").assert_exit_code(0);
+    let read_log = || env.run_titan("logs b web").assert_exit_code(0).stdout_text();
+    wait_until(WAIT_TIMEOUT, "the service has started", || read_log() == "started\n");
+    env.run_titan("cancel b").assert_exit_code(0);
+    let remote_log = read_log();
+    assert!(remote_log.starts_with("started\n") && remote_log.ends_with("stopped\n"), "{remote_log}");
+    env.run_titan("attach b");
+    env.wait_for_cleanup();
+    assert_eq!(read_log(), remote_log);
 }
 
 #[test]

@@ -1,13 +1,13 @@
 //! Service logs, stored in the batch directory. Each replica of a service runs as a task, and is identified by its task
 //! ID. It has a current log file and one rotated file, both of bounded size.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read, Seek, SeekFrom, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
-use titan_proto::id::TaskId;
+use titan_proto::id::{JobId, TaskId};
 
 use super::progress::ServiceLogTail;
 
@@ -64,7 +64,8 @@ pub fn log_paths(batch_dir: &Path, task: TaskId) -> [PathBuf; 2] {
 }
 
 /// Returns the tail of each replica's log. Empty logs are omitted.
-pub fn read_tails(batch_dir: &Path, tasks: &[TaskId]) -> Vec<ServiceLogTail> {
+pub fn read_tails(batch_dir: &Path) -> Vec<ServiceLogTail> {
+    let tasks = tasks_with_logs(batch_dir);
     let max_bytes = MAX_TAIL_BYTES.min(MAX_TOTAL_TAIL_BYTES / tasks.len().max(1) as u64);
     let read_tail = |task: &TaskId| {
         let [(_, rotated_tail), (file_bytes, current_tail)] =
@@ -77,6 +78,26 @@ pub fn read_tails(batch_dir: &Path, tasks: &[TaskId]) -> Vec<ServiceLogTail> {
         ServiceLogTail { job: task.job.0, task: task.index, file_bytes, tail }
     };
     tasks.iter().map(read_tail).filter(|log| !log.tail.is_empty()).collect()
+}
+
+/// Appends the tails that the hosts of a detached batch have reported to the local logs.
+pub fn append_tails(batch_dir: &Path, tails: &[ServiceLogTail]) -> io::Result<()> {
+    let mut writer = ServiceLogWriter::new(batch_dir);
+    for ServiceLogTail { job, task, file_bytes, tail } in tails {
+        let omitted_bytes = file_bytes.saturating_sub(tail.len() as u64);
+        writer.write(TaskId { job: JobId(*job), index: *task }, tail.as_bytes(), omitted_bytes)?;
+    }
+    Ok(())
+}
+
+fn tasks_with_logs(batch_dir: &Path) -> BTreeSet<TaskId> {
+    let parse_name = |name: &str| {
+        let mut numbers = name.split('.').map(|part| part.parse().ok());
+        Some(TaskId { job: JobId(numbers.next()??), index: numbers.next()?? })
+    };
+    // The directory exists only once a service has printed something.
+    let entries = fs::read_dir(batch_dir.join(LOGS_DIR)).into_iter().flatten().flatten();
+    entries.filter_map(|entry| parse_name(entry.file_name().to_str()?)).collect()
 }
 
 /// Returns a file's length and its last `max_bytes` bytes.
@@ -95,8 +116,6 @@ fn log_paths_in(dir: &Path, task: TaskId) -> [PathBuf; 2] {
 
 #[cfg(test)]
 mod tests {
-    use titan_proto::id::JobId;
-
     use super::*;
 
     #[test]
@@ -106,10 +125,21 @@ mod tests {
         let mut writer = ServiceLogWriter::new(batch_dir.path());
         writer.write(task, &vec![b'x'; MAX_FILE_BYTES as usize], 0).unwrap();
         writer.write(task, b"caf\xe9\n", 0).unwrap();
-        let [log] = <[ServiceLogTail; 1]>::try_from(read_tails(batch_dir.path(), &[task, TaskId { index: 1, ..task }]))
-            .unwrap();
+        let [log] = <[ServiceLogTail; 1]>::try_from(read_tails(batch_dir.path())).unwrap();
         assert_eq!((log.file_bytes, log.tail.len() as u64), (5, MAX_TAIL_BYTES));
         assert!(log.tail.ends_with("xxcaf?\n"));
+    }
+
+    #[test]
+    fn appended_tail_follows_local_log_and_marks_gap() {
+        let [remote_dir, local_dir] = [(); 2].map(|()| tempfile::tempdir().unwrap());
+        let task = TaskId { job: JobId(2), index: 1 };
+        let tail = "x".repeat(MAX_TAIL_BYTES as usize);
+        ServiceLogWriter::new(local_dir.path()).write(task, b"before", 0).unwrap();
+        ServiceLogWriter::new(remote_dir.path()).write(task, format!("gap{tail}").as_bytes(), 0).unwrap();
+        append_tails(local_dir.path(), &read_tails(remote_dir.path())).unwrap();
+        let [_, current_path] = log_paths(local_dir.path(), task);
+        assert_eq!(fs::read_to_string(current_path).unwrap(), format!("before\n[3 bytes omitted]\n{tail}"));
     }
 
     #[test]

@@ -19,13 +19,13 @@ use titan_fs::sync;
 use titan_manager::ManagerRecord;
 use titan_manager::journal::{JournalEntry, RecoveredState};
 use titan_proto::id::AttemptId;
-use titan_store::checkpoints;
 use titan_store::detached::DetachRecord;
 use titan_store::shutdown::ShutdownReceiver;
 use titan_store::spool::Spool;
 use titan_store::spool::writer::SpoolWriter;
+use titan_store::{checkpoints, service_logs};
 use tokio::sync::mpsc;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::BatchClient;
 use super::replicas::{FollowEvent, ReplicaGroup, ReplicaGroupError};
@@ -39,6 +39,7 @@ pub(super) const MAX_QUEUED_EVENTS: usize = 32;
 const MAX_RECORDS_PER_FAILURE: u32 = 8;
 const MIN_BACKOFF: Duration = Duration::from_millis(100);
 const MAX_BACKOFF: Duration = Duration::from_secs(5);
+const SERVICE_LOGS_TIMEOUT: Duration = Duration::from_secs(30);
 
 impl BatchClient {
     /// Downloads and delivers the results of a detached batch, until the batch finishes or a signal arrives.
@@ -64,6 +65,7 @@ impl BatchClient {
         // The capacity is 1 because the results of each queued event, which may be large, take up space in the spool.
         let (sender, receiver) = mpsc::channel(1);
         let has_checkpoints = prepared_batch.batch().has_checkpoints();
+        let has_services = prepared_batch.batch().jobs.iter().any(|job| job.service.is_some());
         let fetch = async {
             let Err(error) = self.fetch_log(&*replicas, assembler, &sender).await;
             let _ = sender.send(DownloadEvent::WriteFailed(error)).await;
@@ -73,7 +75,8 @@ impl BatchClient {
             report = prepared_batch.download(observer, reporter, receiver, shutdown) => report?,
             never = fetch => never,
         };
-        if has_checkpoints && report.completion.is_some() && report.shutdown_reason.is_none() {
+        let is_finished = report.completion.is_some() && report.shutdown_reason.is_none();
+        if has_checkpoints && is_finished {
             match self.replace_checkpoints(&*replicas).await {
                 // The checkpoints matter only if some tasks did not complete. Returning an error keeps the batch on its
                 // hosts, so that another download can retry.
@@ -86,6 +89,12 @@ impl BatchClient {
                     )));
                 }
                 _ => {}
+            }
+        }
+        if has_services && is_finished && report.disposition != BatchDisposition::Lost {
+            // The logs are not replicated. If the leader is gone then so are they, and the results are still complete.
+            if let Ok(Ok(progress)) = timeout(SERVICE_LOGS_TIMEOUT, replicas.status()).await {
+                service_logs::append_tails(&self.batch.path, &progress.logs)?;
             }
         }
         Ok(report)

@@ -23,7 +23,6 @@ use titan_manager::journal::JournalEntry;
 use titan_manager::{BatchCompletion, FinishReason, HostId, ManagerReport, TaskCounts};
 use titan_platform::sync::lock;
 use titan_proto::codec;
-use titan_proto::id::TaskId;
 use titan_raft::{Leadership, Raft};
 use titan_store::history::BatchHistory;
 use titan_store::host_status::HostStatus;
@@ -146,6 +145,10 @@ async fn run_as_leader(
             recovered.batch.output.on_finish.take().map(|command| (command, daemon.active_downloads.subscribe()));
         let batch_name = recovered.batch.name.clone();
         let (completion, tally, naming) = run_manager(daemon, leadership, recovered, requests).await?;
+        // A client asks for the logs as soon as it sees the batch finish, so publish their last lines before that.
+        if let Some(context) = &mut *lock(&daemon.leader_context) {
+            context.progress.get_or_insert_default().logs = service_logs::read_tails(work_dir);
+        }
         let outcome = BatchOutcome::from_completion(completion);
         if let Some((command, download_guard)) = command_and_guard {
             let summary = RunSummary {
@@ -171,7 +174,7 @@ async fn run_as_leader(
     }
     let mut history = BatchHistory::default();
     recovery::replay(&daemon.directory.base_dir(), raft, |entry| history.apply(entry))?;
-    let mut progress = history.progress();
+    let mut progress = BatchProgress { logs: service_logs::read_tails(work_dir), ..history.progress() };
     drop(history);
     if let Some(context) = &mut *lock(&daemon.leader_context) {
         progress.workers.iter_mut().for_each(|worker| worker.reason = context.down_reasons.remove(&worker.host));
@@ -314,9 +317,8 @@ impl BatchObserver for StatusPublisher<'_> {
         if Instant::now() >= self.next_report_at {
             self.next_report_at = Instant::now() + REPORT_INTERVAL;
             self.tally.apply_controls(view.manager.controls());
-            let service_replicas: Vec<TaskId> = view.manager.replicas().iter().map(|replica| replica.task).collect();
             let progress = BatchProgress {
-                logs: service_logs::read_tails(self.work_dir, &service_replicas),
+                logs: service_logs::read_tails(self.work_dir),
                 ..batch_progress(&self.tally, view, &self.naming)
             };
             if let Some(context) = &mut *lock(&self.daemon.leader_context) {
