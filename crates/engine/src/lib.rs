@@ -18,7 +18,8 @@
 //!
 //! The new manager *adopts* the agents and attempts that are still running. Results wait for delivery in the *spool*, a
 //! store in the batch directory, and an adopted attempt resumes sending its output from the end of the spooled data. An
-//! agent from another build is adopted if it has the same protocol version and the batch has no kernels.
+//! agent from another build is adopted if it has this protocol version or the previous one, and the batch has no
+//! kernels.
 //!
 //! | State | Recovered from |
 //! |---|---|

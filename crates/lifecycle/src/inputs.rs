@@ -127,7 +127,7 @@ fn describe_shared_files(
         files.iter().filter(|file| file.is_external_symlink()).map(|file| &file.task_path).collect();
     if !external_symlinks.is_empty() {
         lines.push(format!(
-            "sending symlinks without their targets, which are elsewhere: {}",
+            "apart from declared inputs, sending symlinks without their targets, which are elsewhere: {}",
             format_path_list(external_symlinks)
         ));
     }

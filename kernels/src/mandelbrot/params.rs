@@ -15,8 +15,8 @@ use crate::raster::{Size, png};
 /// Sample spacing below which plain f64 iteration is replaced by perturbation, which iterates each sample's offset from
 /// a high-precision reference orbit.
 ///
-/// The value is 2^14 times the rounding error of one iteration. See "Numerical accuracy" in `docs/guides/rendering.md`
-/// for the measured error.
+/// The value is 2^14 times the rounding error of one iteration. See "Numerical accuracy" in
+/// `docs/reference/rendering.md` for the measured error.
 const MIN_F64_SPACING: f64 = 1.0 / (1u64 << 38) as f64;
 
 /// Maximum length of the reference orbit if f64 can still distinguish the image's samples. The cap limits memory;

@@ -121,9 +121,15 @@ impl FinalReport<'_> {
         let completed = completion.map_or(self.summary.tally.completed_count, |completion| completion.completed);
         let total_count =
             completion.map_or(completed, |completion| completion.completed + completion.failed + completion.cancelled);
-        let total = if self.run_report.has_open_jobs { "?".to_owned() } else { total_count.to_string() };
+        let incomplete_input = self.seal_incomplete_input();
+        // Ctrl-C also kills the program that writes the values, so their end may have been read before the signal.
+        let total = if self.run_report.has_open_jobs || incomplete_input.is_some() {
+            "?".to_owned()
+        } else {
+            total_count.to_string()
+        };
         let is_cancelled = self.run_report.is_cancelled();
-        if let Some(IncompleteInputNotice { message, hint }) = self.seal_incomplete_input().filter(|_| !is_cancelled) {
+        if let Some(IncompleteInputNotice { message, hint }) = incomplete_input.filter(|_| !is_cancelled) {
             progress.print_info(&format!("titan: {message}; {hint}"));
         }
         let hint = if stored_batch.has_unprinted_results() {

@@ -36,7 +36,7 @@ pub(super) fn run(CancelArgs { target, tasks, recovery }: &CancelArgs) -> Result
         return target.print_confirmation(
             &handle,
             "cancel",
-            "cancelled those of the named tasks that had not finished",
+            "cancelled the named tasks, unless they had already finished",
         );
     }
     // Cancelling calls this closure if a manager has to run once more to collect the outputs of services.

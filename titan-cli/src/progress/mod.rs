@@ -172,7 +172,9 @@ impl ProgressDisplay {
             preview_area,
             next_transfer_event_at: Instant::now(),
             can_detach: batch.cluster.hosts.iter().all(titan_control::client::can_run_detached),
-            suggests_detach: mode == ProgressMode::Bar && !batch.cluster.is_local(),
+            suggests_detach: mode == ProgressMode::Bar
+                && !batch.cluster.is_local()
+                && batch.cluster.hosts.iter().any(titan_control::client::can_run_detached),
         }
     }
 

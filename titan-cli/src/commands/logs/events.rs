@@ -173,8 +173,7 @@ impl EventDecoder<'_> {
             ManagerRecord::AttemptDropped { attempt } => {
                 let (task, host) = *self.assignments.get(attempt)?;
                 let description =
-                    "REVERTED to pending: the attempt was interrupted or never started; the task runs again \
-                            when the batch continues or is resumed"
+                    "REVERTED to pending: the attempt was interrupted or never started; the task can be assigned again"
                         .to_owned();
                 Some(new_task_event(task, "TAKEN_BACK", Some(host), None, description))
             }
