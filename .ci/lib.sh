@@ -57,7 +57,7 @@ apt_install() (
 )
 
 install_test_programs() {
-    apt_install busybox chromium dash environment-modules fish gcc git iproute2 libc6-dev man-db nginx-light \
+    apt_install busybox chromium curl dash environment-modules fish gcc git iproute2 jq libc6-dev man-db nginx-light \
         openssh-client openssh-server parallel postgresql procps python3 python3-pip redis-server rsync slurm-wlm tcsh \
         util-linux zsh
     if [ ! -x "$tools/bin/uv" ]; then

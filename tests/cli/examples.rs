@@ -119,14 +119,10 @@ fn minimize_example_converges_to_minimum() {
 #[test]
 fn service_examples_are_valid() {
     let env = env_with_examples();
-    let guide =
-        std::fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/guides/services.md")).unwrap();
-    // Extract the first TOML block of the guide.
-    env.write("page.toml", guide.split("```toml\n").nth(1).unwrap().split("```").next().unwrap());
     // Create the input files that the batch files refer to.
     ["README.md", "LICENSE-MIT"].iter().for_each(|name| drop(env.write(name, "a page\n")));
     // Only validate the files here. The SSH tests run the examples if the required servers are installed.
-    for name in ["page.toml", "database.toml", "queue.toml"] {
+    for name in ["database.toml", "queue.toml"] {
         env.run_titan(&format!("batch --check {name}")).assert_exit_code(0);
     }
 }

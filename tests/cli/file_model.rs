@@ -1,4 +1,4 @@
-//! Tests each rule of the file model in `docs/guides/projects.md` in isolation. The `file_oracle` module tests random
+//! Tests each rule of the file model in `docs/reference/projects.md` in isolation. The `file_oracle` module tests random
 //! combinations, and the unit tests of `titan-project` have more cases for permissions and conflicts.
 //!
 //! - The *project* is the local working directory. Each task runs in its own *task directory*, from which titan

@@ -7,6 +7,7 @@ mod files;
 mod image_formats;
 mod joblog;
 mod mandelbrot_render;
+mod manual;
 mod many_jobs;
 mod many_values;
 mod map;

@@ -6,7 +6,7 @@
 
 mod installation;
 
-use titan_prerequisites::{require, require_programs};
+use titan_prerequisites::require_programs;
 use titan_tests::project_fixtures::setuptools_wheel;
 use titan_tests::test_env::shell_hosts::write_shell_cluster;
 use titan_tests::test_env::{ProcessOutput, TestEnv};
@@ -624,24 +624,4 @@ fn detached_batch_file_supports_venv() {
     env.run_titan("batch jobs.toml --cluster c.toml --detach").assert_exit_code(0);
     env.run_titan("attach").assert_exit_code(0);
     assert_eq!(env.read_text("out"), "greet 1\n");
-}
-
-#[test]
-fn documented_environment_modules_recipe_works() {
-    if !require(
-        std::path::Path::new("/etc/profile.d/modules.sh").exists(),
-        "Environment Modules (apt install environment-modules)",
-    ) {
-        return;
-    }
-    let env = TestEnv::new();
-    env.write("modules/gcc/13", "#%Module\nsetenv COMPILER gcc-13\n");
-    env.write("simulate", "#!/bin/sh\necho $COMPILER $1");
-    let guide = include_str!("../../docs/guides/projects.md");
-    let recipe =
-        guide.split("```sh\n").find(|block| block.contains("module load")).unwrap().split("```").next().unwrap();
-    let output = env.run_sh(&format!(
-        "chmod +x simulate; export MODULEPATH=$PWD/modules; titan() {{ $titan \"$@\" | sort; }}\n{recipe}"
-    ));
-    assert_eq!(output.assert_exit_code(0).stdout_text(), "gcc-13 1\ngcc-13 2\n");
 }

@@ -5,6 +5,7 @@
 mod chaos;
 mod containers;
 mod kubernetes;
+mod manual;
 mod matrix;
 mod slurm;
 mod slurm_sites;

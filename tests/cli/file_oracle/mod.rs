@@ -1,4 +1,4 @@
-//! A randomized differential test of the file model, the rules in `docs/guides/projects.md` for transferring files to
+//! A randomized differential test of the file model, the rules in `docs/reference/projects.md` for transferring files to
 //! and from tasks. Titan runs a random DAG of tasks on a random project. The expected result comes from running the
 //! same tasks sequentially with `sh`, and `git` determines which files belong to the project.
 //!

@@ -1,4 +1,4 @@
-//! Checks the observable results of a scenario against the rules of the file model in `docs/guides/projects.md`.
+//! Checks the observable results of a scenario against the rules of the file model in `docs/reference/projects.md`.
 //!
 //! Two tasks are *independent* if neither is a predecessor of the other. If they write different versions of a file,
 //! titan saves one version under another name, as a *conflict copy*.

@@ -9,7 +9,6 @@ mod batch;
 mod cleanup;
 mod connection_modes;
 mod detach;
-mod doc_examples;
 mod explore;
 mod failover;
 mod faults;

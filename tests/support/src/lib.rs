@@ -16,6 +16,7 @@
 //! - [`browser`], [`explore_page`]: drive Chromium and the web page of `titan explore`.
 //! - [`project_fixtures`]: input files for tests that upload a whole project to the hosts.
 //! - [`local_comparison`]: compares remote results with a local run.
+//! - [`transcript`]: runs the commands of the manual, and checks their output.
 //! - [`benchmark`]: inputs, timing and statistics for the benchmarks.
 //!
 //! The `bin` directory contains two helper programs: `older` simulates an older Linux kernel, and `wire` delays or
@@ -37,3 +38,4 @@ pub mod slurm_cluster;
 pub mod test_cluster;
 pub mod test_env;
 pub mod testbed;
+pub mod transcript;

@@ -4,6 +4,7 @@
 use std::fs;
 use std::io::Read;
 use std::os::unix::fs::PermissionsExt;
+use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicU32, Ordering};
 
@@ -84,6 +85,11 @@ impl SlurmCluster {
     /// Returns the test environment of the unprivileged user.
     pub fn env(&self) -> &TestEnv {
         &self.user_env.env
+    }
+
+    /// Returns the path of the titan executable that the user can run.
+    pub fn executable(&self) -> PathBuf {
+        self.user_env.executable()
     }
 
     /// Adds the arguments that make `nsenter` enter the cluster's namespaces. The caller appends the program to run.

@@ -11,10 +11,11 @@ use std::thread;
 
 use rustix::fs::OFlags;
 use rustix::pty::{OpenptFlags, grantpt, openpt, ptsname, unlockpt};
-use rustix::termios::{LocalModes, Winsize, tcgetattr, tcsetwinsize};
+use rustix::termios::{LocalModes, OptionalActions, Winsize, tcgetattr, tcsetattr, tcsetwinsize};
 
 /// Size of the terminal as `(columns, rows)`.
 pub const TERMINAL_SIZE: (u16, u16) = (100, 30);
+const TAB_WIDTH: usize = 8;
 
 /// Both ends of a pseudoterminal. The test uses the master, and programs under test use the slave.
 #[derive(Debug)]
@@ -87,6 +88,13 @@ impl PseudoTerminal {
         tcgetattr(&self.slave).expect("tcgetattr failed").local_modes.contains(LocalModes::ECHO)
     }
 
+    /// Sets whether the terminal echoes input.
+    pub fn set_echo(&self, is_enabled: bool) {
+        let mut settings = tcgetattr(&self.slave).expect("tcgetattr failed");
+        settings.local_modes.set(LocalModes::ECHO, is_enabled);
+        tcsetattr(&self.slave, OptionalActions::Now, &settings).expect("tcsetattr failed");
+    }
+
     /// Sends `bytes` as keyboard input.
     pub fn send_input(&mut self, bytes: &[u8]) {
         self.master.write_all(bytes).expect("failed to write to the pty master");
@@ -106,12 +114,29 @@ impl PseudoTerminal {
 /// Returns the text that a terminal would display for `output`. Interprets cursor movement and erase sequences, and
 /// ignores colors.
 fn render_screen(output: &str) -> String {
-    let mut screen = VirtualScreen { lines: vec![Vec::new()], row: 0, column: 0 };
+    join_lines(draw(output).lines.iter().map(|line| line.chars.iter().collect()))
+}
+
+/// Like [`render_screen`], but a line that the terminal has wrapped stays one line, as it does when a user copies it.
+pub(crate) fn render_unwrapped(output: &str) -> String {
+    let lines = draw(output).lines;
+    // A progress display ends its last line by filling it with spaces, instead of with a newline.
+    let unwrapped_lines = lines.split_inclusive(|line| !line.is_wrapped || line.chars.ends_with(&[' ', ' ']));
+    join_lines(unwrapped_lines.map(|parts| parts.iter().flat_map(|line| &line.chars).collect()))
+}
+
+fn join_lines(lines: impl Iterator<Item = String>) -> String {
+    lines.map(|line| line.trim_end().to_owned()).collect::<Vec<_>>().join("\n").trim_end().to_owned()
+}
+
+fn draw(output: &str) -> VirtualScreen {
+    let mut screen = VirtualScreen { lines: vec![ScreenLine::default()], row: 0, column: 0 };
     let mut chars = output.chars().peekable();
     while let Some(c) = chars.next() {
         match c {
             '\r' => screen.column = 0,
             '\n' => screen.move_down(1),
+            '\t' => screen.column = (screen.column + 1).next_multiple_of(TAB_WIDTH),
             '\x1b' if chars.next_if_eq(&'[').is_some() => {
                 // An escape sequence is `ESC [`, its parameters, and a final letter that selects the operation. A
                 // truncated sequence is treated as `m` (set color), which is ignored.
@@ -127,25 +152,32 @@ fn render_screen(output: &str) -> String {
             c => screen.put_char(c),
         }
     }
-    let lines: Vec<String> = screen.lines.iter().map(|line| line.iter().collect::<String>()).collect();
-    lines.iter().map(|line| line.trim_end()).collect::<Vec<_>>().join("\n").trim_end().to_owned()
+    screen
 }
 
 /// The lines of a simulated screen, and the cursor position.
 struct VirtualScreen {
-    lines: Vec<Vec<char>>,
+    lines: Vec<ScreenLine>,
     row: usize,
     column: usize,
+}
+
+#[derive(Default)]
+struct ScreenLine {
+    chars: Vec<char>,
+    /// Whether the text continues on the next line, because it did not fit.
+    is_wrapped: bool,
 }
 
 impl VirtualScreen {
     fn put_char(&mut self, c: char) {
         // A full line wraps only when the next character is written.
         if self.column >= usize::from(TERMINAL_SIZE.0) {
+            self.lines[self.row].is_wrapped = true;
             self.column = 0;
             self.move_down(1);
         }
-        let line = &mut self.lines[self.row];
+        let line = &mut self.lines[self.row].chars;
         while line.len() <= self.column {
             line.push(' ');
         }
@@ -156,7 +188,7 @@ impl VirtualScreen {
     fn move_down(&mut self, rows: usize) {
         self.row += rows;
         while self.lines.len() <= self.row {
-            self.lines.push(Vec::new());
+            self.lines.push(ScreenLine::default());
         }
     }
 
@@ -164,7 +196,7 @@ impl VirtualScreen {
         match final_char {
             'A' => self.row = self.row.saturating_sub(line_count), // Cursor up.
             'B' => self.move_down(line_count),                     // Cursor down.
-            'K' => self.lines[self.row].clear(),                   // Erase the current line.
+            'K' => self.lines[self.row] = ScreenLine::default(),   // Erase the current line.
             'J' => self.lines.truncate(self.row + 1),              // Erase the lines below the cursor.
             _ => {}
         }
@@ -173,7 +205,14 @@ impl VirtualScreen {
 
 #[cfg(test)]
 mod tests {
-    use super::render_screen;
+    use super::{render_screen, render_unwrapped};
+
+    #[test]
+    fn unwrapped_text_keeps_long_lines_and_tabs() {
+        let long_line = "a".repeat(250);
+        assert_eq!(render_unwrapped(&format!("{long_line}\r\nb\tc")), format!("{long_line}\nb       c"));
+        assert_eq!(render_unwrapped(&format!("{:100}next", "filled")), "filled\nnext");
+    }
 
     #[test]
     fn render_screen_handles_erasing_colors_and_wrapping() {
