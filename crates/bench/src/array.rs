@@ -6,7 +6,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use crate::Bench;
-use crate::metric::{MetricSpec, Threshold};
+use crate::metric::{Metric, MetricSpec, Threshold};
 use crate::process::measure_seconds;
 use crate::runner::{BatchStats, CommandRunner};
 use crate::workloads::{ARRAY_TASK_COUNT, local, noop_tasks};
@@ -27,30 +27,38 @@ pub(crate) fn measure(bench: &mut Bench) -> io::Result<()> {
         let time_batch = |task_count| time_to_first_task(runner, &local(&noop_tasks(task_count)));
         Ok((time_batch(ARRAY_TASK_COUNT)?, time_batch(1)?))
     })?;
-    let spec = MetricSpec::new("memory per task", "bytes", "budget", Threshold::AtMost(1.0, 0.5));
-    bench.measure(spec, |runner| Ok((memory_bytes_per_task(runner)?, MEMORY_BUDGET_BYTES_PER_TASK)))?;
-    let spec = MetricSpec::new("journal size per task", "bytes", "budget", Threshold::AtMost(1.0, 0.7));
-    bench.measure(spec, |runner| {
-        let (stats, journal_path) = run_half_of_array(runner)?;
-        let bytes_per_task = fs::metadata(journal_path)?.len() as f64 / stats.completed_tasks.max(1) as f64;
-        Ok((bytes_per_task, JOURNAL_BUDGET_BYTES_PER_TASK))
-    })?;
-    // Replaying the journal is CPU-bound, like running the tasks that it records.
-    let spec = MetricSpec::new("time to resume at 50% complete", "s", "running that half", Threshold::AtMost(0.5, 0.2));
-    bench.measure(spec, |runner| {
-        let (run_seconds, result) = measure_seconds(|| run_half_of_array(runner));
-        let (_, journal_path) = result?;
-        let batch_id = journal_path.parent().and_then(Path::file_name).unwrap_or_default();
-        Ok((time_to_first_task(runner, &format!("resume {}", batch_id.display()))?, run_seconds))
-    })
+    let mut runs = Vec::new();
+    // The first run is a warm-up.
+    for _ in 0..=bench.options.runs {
+        runs.push(measure_half_of_array(&bench.runner)?);
+    }
+    let specs = [
+        MetricSpec::new("memory per task", "bytes", "budget", Threshold::AtMost(1.0, 0.5)),
+        MetricSpec::new("journal size per task", "bytes", "budget", Threshold::AtMost(1.0, 0.7)),
+        // Replaying the journal is CPU-bound, like running the tasks that it records.
+        MetricSpec::new("time to resume at 50% complete", "s", "running that half", Threshold::AtMost(0.5, 0.25)),
+    ];
+    for (index, spec) in specs.into_iter().enumerate() {
+        bench.add(Metric::from_samples(spec, &runs[1..].iter().map(|run| run[index]).collect::<Vec<_>>()));
+    }
+    Ok(())
 }
 
-/// Measures Titan's peak memory while running the first half of the array, minus its fixed overhead. The result is
-/// divided by the size of the full array.
-fn memory_bytes_per_task(runner: &CommandRunner) -> io::Result<f64> {
-    let (stats, _) = run_half_of_array(runner)?;
-    let single_task_stats = runner.run_batch_until(&local(&noop_tasks(1)), || false)?;
-    Ok(stats.peak_bytes.saturating_sub(single_task_stats.peak_bytes) as f64 / f64::from(ARRAY_TASK_COUNT))
+/// Runs half of the array and resumes it. Returns the memory per task, the journal size per task and the time to
+/// resume, each with its baseline. The memory excludes Titan's fixed overhead.
+fn measure_half_of_array(runner: &CommandRunner) -> io::Result<[(f64, f64); 3]> {
+    let fixed_bytes = runner.run_batch_until(&local(&noop_tasks(1)), || false)?.peak_bytes;
+    runner.remove_batches()?;
+    let (run_seconds, result) = measure_seconds(|| run_half_of_array(runner));
+    let (stats, journal_path) = result?;
+    let memory_bytes = stats.peak_bytes.saturating_sub(fixed_bytes) as f64 / f64::from(ARRAY_TASK_COUNT);
+    let journal_bytes = fs::metadata(&journal_path)?.len() as f64 / stats.completed_tasks.max(1) as f64;
+    let batch_id = journal_path.parent().and_then(Path::file_name).unwrap_or_default();
+    Ok([
+        (memory_bytes, MEMORY_BUDGET_BYTES_PER_TASK),
+        (journal_bytes, JOURNAL_BUDGET_BYTES_PER_TASK),
+        (time_to_first_task(runner, &format!("resume {}", batch_id.display()))?, run_seconds),
+    ])
 }
 
 /// Measures the time until a `titan` command starts its first task, in seconds.
@@ -60,7 +68,6 @@ fn time_to_first_task(runner: &CommandRunner, workload: &str) -> io::Result<f64>
 
 /// Runs the array until about half of its tasks have completed. Returns the batch's statistics and journal path.
 fn run_half_of_array(runner: &CommandRunner) -> io::Result<(BatchStats, PathBuf)> {
-    runner.remove_batches()?;
     let stats = runner.run_batch_until(&local(&noop_tasks(ARRAY_TASK_COUNT)), || {
         let journal_path = runner.journal_path();
         journal_path

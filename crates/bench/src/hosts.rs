@@ -22,7 +22,7 @@ use crate::{Bench, BenchHosts, memory, workloads};
 /// Size of the download that estimates the link's bandwidth.
 const PROBE_BYTES: u64 = 4 << 20;
 /// Transfers are sized to take about this long.
-const TRANSFER_DURATION: Duration = Duration::from_secs(3);
+const TRANSFER_DURATION: Duration = Duration::from_secs(2);
 const MAX_TRANSFER_BYTES: u64 = 512 << 20;
 /// Maximum number of hosts in the concurrent upload benchmark.
 const MAX_HOSTS: usize = 4;
@@ -111,7 +111,7 @@ fn measure_agent_upload(bench: &mut Bench, ssh_hosts: &SshHosts<'_>) -> io::Resu
 /// Measures the throughput from a remote task's stdout to Titan's stdout.
 fn measure_output_download(bench: &mut Bench, ssh_hosts: &SshHosts<'_>) -> io::Result<()> {
     let transfer_size = ssh_hosts.transfer_size_for(TRANSFER_DURATION);
-    let producer_command = format!("head -c {transfer_size} /dev/zero");
+    let producer_command = workloads::print_command(transfer_size);
     for (name_suffix, options) in [("", ""), (", --line-buffer", "--line-buffer")] {
         let name = format!("task output download{name_suffix}");
         let baseline_name = ssh_hosts.substitute_host_name("ssh HOST cat");
@@ -119,7 +119,7 @@ fn measure_output_download(bench: &mut Bench, ssh_hosts: &SshHosts<'_>) -> io::R
         bench.measure(MetricSpec::new(name, "MB/s", baseline_name, threshold), |runner| {
             let ssh_seconds =
                 ProcessStats::measure(&mut ssh_hosts.ssh_command(ssh_hosts.first_host(), &producer_command))?.seconds;
-            let workload = workloads::with_options(&workloads::download(transfer_size), options);
+            let workload = workloads::with_options(&workloads::single_task(&producer_command), options);
             let titan_seconds = ssh_hosts.run_on_first_host(runner, &workload)?.seconds;
             Ok((transfer_size as f64 / titan_seconds / 1e6, transfer_size as f64 / ssh_seconds / 1e6))
         })?;
@@ -176,12 +176,11 @@ fn measure_file_upload(bench: &mut Bench, ssh_hosts: &SshHosts<'_>) -> io::Resul
         ))
     })?;
     let name = "peak titan memory during upload";
-    let baseline_name = "titan --version".to_owned();
+    let baseline_name = "a batch without files";
     // Reuse the peaks that were recorded during the uploads above, one per run.
     let mut peaks_mb = peaks_mb.into_iter();
     bench.measure(MetricSpec::new(name, "MB", baseline_name, Threshold::Informational), |runner| {
-        let idle_mb =
-            ProcessStats::measure(Command::new(runner.titan_path()).arg("--version"))?.peak_bytes as f64 / 1e6;
+        let idle_mb = ssh_hosts.run_on_first_host(runner, workloads::FIRST_OUTPUT)?.peak_bytes as f64 / 1e6;
         Ok((peaks_mb.next().unwrap_or(idle_mb), idle_mb))
     })
 }
@@ -218,7 +217,7 @@ impl<'a> SshHosts<'a> {
         all_hosts_args.push(format!("--hosts={}", host_names.join(",")));
         let mut ssh_hosts = Self { cluster, hosts, all_hosts_args, first_host_args, download_bytes_per_second: 0.0 };
         let probe = ProcessStats::measure(
-            &mut ssh_hosts.ssh_command(ssh_hosts.first_host(), &format!("head -c {PROBE_BYTES} /dev/zero")),
+            &mut ssh_hosts.ssh_command(ssh_hosts.first_host(), &workloads::print_command(PROBE_BYTES)),
         )?;
         ssh_hosts.download_bytes_per_second = PROBE_BYTES as f64 / (probe.seconds - probe.first_byte_seconds).max(1e-3);
         Ok(ssh_hosts)
@@ -276,7 +275,7 @@ impl<'a> SshHosts<'a> {
     /// Returns the peak memory of the first host's agent after a task has written `output_len` bytes to stderr.
     fn agent_peak_bytes(&self, runner: &CommandRunner, output_len: u64) -> io::Result<u64> {
         // The task's parent process is the agent.
-        let script = format!("head -c {output_len} /dev/zero >&2; cat /proc/$PPID/status");
+        let script = format!("{} >&2; cat /proc/$PPID/status", workloads::print_command(output_len));
         let output = self
             .map_command_for_first_host(runner, &["--", "sh", "-c", &script, ":::", "1"])
             .stderr(Stdio::null())
@@ -316,8 +315,8 @@ impl<'a> SshHosts<'a> {
         // The script runs as three tasks. Task 0 (value 1) sleeps until it is cancelled. Task 1 (value 2) fails, which
         // triggers `--halt`. Task 2 (value 3) saturates the link with its input or its output.
         let script = format!(
-            "case {{}} in 1) exec sleep 600;; 2) sleep {FAIL_DELAY_SECS}; exit 1;; *) exec head -c {} /dev/zero;; esac",
-            if matches!(transfer, TransferKind::OutputDownload) { transfer_size } else { 0 },
+            "case {{}} in 1) exec sleep 600;; 2) sleep {FAIL_DELAY_SECS}; exit 1;; *) exec {};; esac",
+            workloads::print_command(if matches!(transfer, TransferKind::OutputDownload) { transfer_size } else { 0 }),
         );
         let mut args = vec!["--progress", "json", "--halt", "now,fail=1", "-j3"];
         let file_path = create_random_file(

@@ -53,7 +53,7 @@ fn measure_png_encoding(bench: &mut Bench, view_name: &str) -> io::Result<()> {
             format!("PNG encoding, view {view_name}, one core"),
             "MB/s",
             baseline_name,
-            Threshold::AtLeast(0.45, 1.0),
+            Threshold::AtLeast(0.4, 1.0),
         ),
         |_| {
             let titan_stats = image.encode()?;

@@ -155,9 +155,13 @@ impl Bench {
         mut take_sample: impl FnMut(&CommandRunner) -> io::Result<(f64, f64)>,
     ) -> io::Result<()> {
         let metric = Metric::measure(spec, self.options.runs, || take_sample(&self.runner))?;
+        self.add(metric);
+        Ok(())
+    }
+
+    fn add(&mut self, metric: Metric) {
         (self.options.on_progress)(&metric.in_section(&self.current_section).progress_message());
         self.report.0.push((self.current_section.clone(), metric));
-        Ok(())
     }
 }
 

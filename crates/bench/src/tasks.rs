@@ -46,7 +46,7 @@ const THROUGHPUTS: [Throughput; 2] = [
             Ok(f64::from(NOOP_TASK_COUNT) / runner.run_workload(&noop_tasks(NOOP_TASK_COUNT), "")?.seconds)
         },
         threshold: Threshold::AtLeast(25.0, 80.0),
-        peers: &[(Peer::Dask, 2000)],
+        peers: &[(Peer::Dask, 1000)],
     },
 ];
 

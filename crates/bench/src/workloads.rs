@@ -26,9 +26,14 @@ pub fn noop_tasks(task_count: u32) -> String {
     format!("run noop --tasks {task_count}")
 }
 
-/// Returns a batch whose task prints `size_bytes` bytes.
-pub fn download(size_bytes: u64) -> String {
-    format!("map head -c {{}} /dev/zero ::: {size_bytes}")
+/// Returns a command that prints `size_bytes` bytes. They are random, because Titan would compress zeros.
+pub fn print_command(size_bytes: u64) -> String {
+    format!("head -c {size_bytes} /dev/urandom")
+}
+
+/// Returns a batch whose one task runs `command`.
+pub fn single_task(command: &str) -> String {
+    format!("map -n0 {command} ::: 1")
 }
 
 /// Returns `workload` with `options` inserted after its subcommand.

@@ -49,10 +49,10 @@ pub(crate) fn measure(suite: &mut Suite<'_>) -> io::Result<()> {
     let baseline_runs = suite.repeat(|| Ok(measure_event_micros(BASELINE_WORKER_COUNT, task_count)))?;
     for worker_count in WORKER_COUNTS.map(|count| suite.scaled(count)) {
         let runs = suite.repeat(|| Ok(measure_event_micros(worker_count, task_count)))?;
-        for (index, statistic) in ["Mean", "99.9th percentile"].into_iter().enumerate() {
+        for (index, statistic) in ["mean", "99.9th percentile"].into_iter().enumerate() {
             let samples: Vec<_> =
                 runs.iter().zip(&baseline_runs).map(|(run, base)| (run[index], base[index])).collect();
-            let name = format!("{statistic} of the time per event, {worker_count} workers");
+            let name = format!("Time per event, {statistic}, {worker_count} workers");
             let baseline_name = format!("{BASELINE_WORKER_COUNT} workers");
             suite.add(MetricSpec::new(name, "µs", baseline_name, Threshold::Informational), &samples);
         }

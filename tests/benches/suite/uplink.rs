@@ -70,29 +70,36 @@ const CASES: [(&str, Case); 20] = [
 /// A case, and a script that does the same work with another tool, on the files that the case has left.
 struct Comparison {
     case_name: &'static str,
+    mode: Mode,
     title: &'static str,
     peer_name: &'static str,
     peer_script: &'static str,
     quantities: &'static [Quantity],
 }
 
-const COMPARISONS: [Comparison; 5] = [
+const SHARED_INPUT: Comparison = Comparison {
+    case_name: "shared-input",
+    mode: Mode::Attached,
+    title: "A 4 MB input for four hosts",
+    peer_name: "`parallel --basefile`",
+    peer_script: "parallel -S alpha,beta,gamma,delta --basefile data --nonall cksum data",
+    quantities: &[TIME],
+};
+
+const COMPARISONS: [Comparison; 6] = [
     Comparison {
         case_name: "small-files",
+        mode: Mode::Attached,
         title: "40 files of 50 kB to two hosts and back",
         peer_name: "`parallel --trc`",
         peer_script: "parallel -j2 -S alpha,beta --trc {}.out 'sort {} > {}.out' ::: *.csv",
         quantities: &[TIME],
     },
-    Comparison {
-        case_name: "shared-input",
-        title: "A 4 MB input for four hosts",
-        peer_name: "`parallel --basefile`",
-        peer_script: "parallel -S alpha,beta,gamma,delta --basefile data --nonall cksum data",
-        quantities: &[TIME],
-    },
+    SHARED_INPUT,
+    Comparison { mode: Mode::Detached, title: "The same with `--detach`", ..SHARED_INPUT },
     Comparison {
         case_name: "csv-input",
+        mode: Mode::Attached,
         title: "40 MB of CSV as an input",
         peer_name: "`rsync -z`",
         peer_script: "rsync -z data alpha: && ssh alpha cksum data",
@@ -100,6 +107,7 @@ const COMPARISONS: [Comparison; 5] = [
     },
     Comparison {
         case_name: "csv-output",
+        mode: Mode::Attached,
         title: "40 MB of CSV as an output",
         peer_name: "`rsync -z`",
         peer_script: "rm copy; ssh alpha 'cat data > copy' && rsync -z alpha:copy .",
@@ -107,6 +115,7 @@ const COMPARISONS: [Comparison; 5] = [
     },
     Comparison {
         case_name: "edit-insert",
+        mode: Mode::Attached,
         title: "1 kB inserted into an input of 20 MB",
         peer_name: "`rsync -z`",
         peer_script: "rsync -z data alpha: && ssh alpha cksum data",
@@ -183,13 +192,13 @@ pub(crate) fn check_limits(suite: &mut Suite<'_>) -> io::Result<()> {
 }
 
 pub(crate) fn compare_with_peers(suite: &mut Suite<'_>) -> io::Result<()> {
-    for Comparison { case_name, title, peer_name, peer_script, quantities } in COMPARISONS {
+    for Comparison { case_name, mode, title, peer_name, peer_script, quantities } in COMPARISONS {
         if !suite.selects(case_name) {
             continue;
         }
         let (_, case) = CASES.into_iter().find(|(name, _)| *name == case_name).expect("the case exists");
         let runs = suite.repeat(|| {
-            let mut run = Run::new(Mode::Attached, suite.options.mbit_per_second);
+            let mut run = Run::new(mode, suite.options.mbit_per_second);
             case(&mut run);
             let seconds = (run.batch_end.get() - run.start.0).as_secs_f64();
             let titan_cost = Cost { seconds, link_megabytes: run.total_megabytes(), ..Cost::default() };
@@ -489,8 +498,14 @@ fn shared_input(run: &mut Run) -> Limit {
     run.write("data", &content);
     run.host_count = 4;
     run.start_measuring();
-    assert_checksum(&run.run_batch(&["map", "--base", "data", "--each-host", "cksum", "data"]), &content);
-    Limit(Direction::Up, run.host_count * SHARED_BYTES * 11 / 10)
+    let stdout = run.run_batch(&["map", "--base", "data", "--each-host", "cksum", "data"]);
+    // Each line starts with the host's name.
+    for line in String::from_utf8_lossy(&stdout).lines() {
+        assert_checksum(line.split_once('\t').unwrap_or_default().1.as_bytes(), &content);
+    }
+    // The hosts of a detached batch copy the input from each other.
+    let upload_count = if run.mode == Mode::Attached { run.host_count } else { 1 };
+    Limit(Direction::Up, upload_count * SHARED_BYTES + 3 * MB / 2)
 }
 
 fn chains(run: &mut Run) -> Limit {

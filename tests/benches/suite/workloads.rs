@@ -5,8 +5,8 @@ use std::path::Path;
 use std::{fs, io};
 
 use titan_bench::workloads::{
-    COMMAND_COUNT, COMMANDS, FIRST_OUTPUT, NOOP_TASK_COUNT, ONE_COMMAND, TITAN_VIEW, download, noop_tasks,
-    numbered_lines, with_options,
+    COMMAND_COUNT, COMMANDS, FIRST_OUTPUT, NOOP_TASK_COUNT, ONE_COMMAND, TITAN_VIEW, noop_tasks, numbered_lines,
+    single_task, with_options,
 };
 use titan_bench::{MetricSpec, Threshold};
 use titan_tests::benchmark::{CostComparison, MAX_COST_RATIO, create_project};
@@ -160,7 +160,7 @@ pub(crate) fn compare_with_baseline(suite: &mut Suite<'_>) -> io::Result<()> {
     let noop = || Workload::titan(&noop_tasks(NOOP_TASK_COUNT));
     let render = |options| Workload::titan(&format!("run mandelbrot {options}"));
     let on_host = |workload| Workload::titan(&with_options(workload, "-S alpha"));
-    let large_download = download(200_000_000);
+    let large_download = single_task("head -c 200000000 /dev/zero");
     let workloads = [
         ("startup", Workload::new(format!("for i in $(seq 10); do titan {ONE_COMMAND}; done"))),
         ("commands", Workload::titan(&format!("{COMMANDS} <numbers"))),
