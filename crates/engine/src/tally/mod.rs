@@ -374,7 +374,9 @@ impl BatchTally {
         // The tasks of a detached batch do not wait for its download.
         let has_idle_slots = self.download_traffic.is_some()
             || self.compute_time.checked_div(total_slots).unwrap_or_default() < half_of_run;
-        has_idle_slots && self.transfers.busy_time(ended_at) > half_of_run.max(MIN_BOTTLENECK_TIME)
+        // An agent exits without reporting the end of its last transfer, and encoding may continue long after that.
+        let transfers_ended_at = self.last_task_finished_at.unwrap_or(ended_at);
+        has_idle_slots && self.transfers.busy_time(transfers_ended_at) > half_of_run.max(MIN_BOTTLENECK_TIME)
     }
 
     /// Breaks the batch's wall time down into phases. `encoding_time` is a part of the time after the last task.
@@ -419,7 +421,22 @@ pub struct WallTimeBreakdown {
 
 #[cfg(test)]
 mod tests {
+    use titan_proto::message::TransferSample;
+
     use super::*;
+
+    #[test]
+    fn encoding_after_last_task_does_not_make_link_the_bottleneck() {
+        let mut tally = BatchTally::new(["a".to_owned()]);
+        let start = tally.started_at;
+        let at = |seconds| start + Duration::from_secs(seconds);
+        let results = TransferSample { transferred_bytes: 0, remaining_bytes: 1 << 20 };
+        tally.transfers.add(at(1), HostId(0), TransferReport { results, ..TransferReport::default() }, 0);
+        tally.last_task_finished_at = Some(at(2));
+        assert!(!tally.was_link_bottleneck(at(12)));
+        tally.last_task_finished_at = Some(at(11));
+        assert!(tally.was_link_bottleneck(at(12)));
+    }
 
     #[test]
     fn waiting_for_busy_slot_is_not_transfer_time() {
