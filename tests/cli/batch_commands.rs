@@ -385,7 +385,7 @@ fn retry_failed_defaults_to_most_recent_batch() {
     let output = env.run_sh("$titan resume --retry-failed").assert_exit_code(0);
     assert_eq!(output.stdout_text(), "new\n");
     output.assert_stderr_excludes("will resume in its original directory");
-    let output = env.run_sh("$titan resume").assert_exit_code(0);
+    let output = env.run_sh("$titan resume --quiet").assert_exit_code(0);
     assert_eq!(output.stdout_text(), "old\n");
     output
         .assert_stderr_contains("will resume in its original directory, ")

@@ -145,11 +145,8 @@ fn announce_older_batch(store: &BatchStore, batch: &StoredBatch, args: &ResumeAr
 fn apply_overrides(batch: &mut Batch, stored: &StoredBatch, args: &ResumeArgs) -> Result<(), Error> {
     let overrides = &args.reporting;
     // If the user named no batch and the default one was started in another directory, the user may have meant a
-    // different batch.
-    if args.batch.is_none()
-        && !overrides.quiet
-        && std::env::current_dir().is_ok_and(|current_dir| current_dir != batch.working_dir)
-    {
+    // different batch. That matters even with `--quiet`.
+    if args.batch.is_none() && std::env::current_dir().is_ok_and(|current_dir| current_dir != batch.working_dir) {
         let command_line = printable(stored.header.as_ref().map_or("", |header| &header.command_line));
         let directory = printable(&batch.working_dir.to_string_lossy());
         print_stderr(&format!(

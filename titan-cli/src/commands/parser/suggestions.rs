@@ -38,6 +38,8 @@ const OPTION_SYNONYMS: &Synonyms = &[
     ("detach", "background"),
     ("follow", "watch tail"),
     ("quiet", "silent"),
+    ("to", "width"),
+    ("width", "to"),
 ];
 
 /// Minimum length of a word that is taken for an abbreviation.
@@ -110,6 +112,8 @@ mod tests {
             ("map --host a echo", "--hosts"),
             ("batch jobs.toml --retry 3", "--retries"),
             ("run mandelbrot --retry 3", "--retries"),
+            ("run zoom --width 0.1", "--to"),
+            ("run mandelbrot --to 0.1", "--width"),
             ("resume --retry", "--retry-failed"),
             ("status --watch", "--follow"),
         ] {
