@@ -18,8 +18,8 @@ static HOST_ROW: LazyLock<Regex> = LazyLock::new(|| regex(r"^\s*render\d\b"));
 /// Lines whose presence depends on timing.
 static IGNORED_LINE: LazyLock<Regex> = LazyLock::new(|| {
     let job_notification = r"\[\d+\]([-+ ] +[A-Z].*| \d+)";
-    // Titan lists only large traffic, and how much it compresses depends on the speed of the link.
-    let traffic = r" +sent [^;]*, received [^;]*";
+    // Titan lists only large or slow traffic, and how much it compresses depends on the speed of the link.
+    let traffic = r" +sent .*, received .*";
     let slow_start = r"titan: (uploading the titan executable|\S+: the pod is pending \(ContainerCreating).*";
     regex(&format!("^({job_notification}|{traffic}|{slow_start})$"))
 });
