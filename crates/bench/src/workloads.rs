@@ -56,6 +56,7 @@ pub fn numbered_lines(task_count: u32) -> String {
 pub fn slurm_array_script(task_count: u32) -> String {
     format!(
         "job=$(sbatch --parsable --array 1-{task_count} --output /dev/null --wrap 'true $SLURM_ARRAY_TASK_ID')
-        while queued=$(squeue --noheader --jobs \"${{job%;*}}\") && [ -n \"$queued\" ]; do sleep 0.25; done"
+        queued=yes
+        while [ -n \"$queued\" ]; do sleep 0.25; queued=$(squeue --noheader --jobs \"${{job%;*}}\"); done"
     )
 }

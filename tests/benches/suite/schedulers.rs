@@ -12,7 +12,7 @@ use titan_tests::testbed::wait_until;
 use crate::script::Shell;
 use crate::suite::{Cost, Suite, TIME};
 
-const SLURM_TASK_COUNT: u32 = 60;
+const SLURM_TASK_COUNT: u32 = 100;
 /// Maximum time by which Titan's first task may start later than a pod that `kubectl run` creates.
 const MAX_EXTRA_SECONDS: f64 = 2.0;
 
