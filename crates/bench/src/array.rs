@@ -35,8 +35,9 @@ pub(crate) fn measure(bench: &mut Bench) -> io::Result<()> {
     let specs = [
         MetricSpec::new("memory per task", "bytes", "budget", Threshold::AtMost(1.0, 0.5)),
         MetricSpec::new("journal size per task", "bytes", "budget", Threshold::AtMost(1.0, 0.7)),
-        // Replaying the journal is CPU-bound, like running the tasks that it records.
-        MetricSpec::new("time to resume at 50% complete", "s", "running that half", Threshold::AtMost(0.5, 0.25)),
+        // Replaying the journal is CPU-bound, like running the tasks that it records. Only the latter gains from more
+        // cores, which the limit allows for.
+        MetricSpec::new("time to resume at 50% complete", "s", "running that half", Threshold::AtMost(0.8, 0.25)),
     ];
     for (index, spec) in specs.into_iter().enumerate() {
         bench.add(Metric::from_samples(spec, &runs[1..].iter().map(|run| run[index]).collect::<Vec<_>>()));

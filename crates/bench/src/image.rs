@@ -9,10 +9,7 @@ use serde_json::Value;
 
 use crate::kernel::PEAK_SAMPLE_DURATION;
 use crate::metric::{MetricSpec, Threshold};
-use crate::{Bench, core_count, workloads};
-
-/// With more slots, startup and writing the file would dominate, and the ratio would depend on the number of cores.
-const MAX_RENDER_SLOTS: usize = 2;
+use crate::{Bench, checked_slot_count, workloads};
 
 /// Width and height of the images in the encoding benchmark.
 const IMAGE_SIDE_PIXELS: u32 = 4096;
@@ -31,7 +28,7 @@ pub(crate) fn measure(bench: &mut Bench) -> io::Result<()> {
 }
 
 fn measure_render(bench: &mut Bench, name: &str, workload: &str, threshold: Threshold) -> io::Result<()> {
-    let slots = core_count().min(MAX_RENDER_SLOTS);
+    let slots = checked_slot_count();
     bench.measure(MetricSpec::new(name, "s", format!("time at the peak of {slots} core(s)"), threshold), |runner| {
         let peak_rate = benchmark::peak_iteration_rate(Simd::selected(), slots, PEAK_SAMPLE_DURATION);
         let stats = runner.run_workload(&format!("{workload} -j{slots} -o image.png --json"), "")?;

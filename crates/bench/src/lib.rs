@@ -170,6 +170,12 @@ fn core_count() -> usize {
     std::thread::available_parallelism().map_or(1, usize::from)
 }
 
+/// Returns the number of slots for a ratio that has a limit. Parts of Titan are serial, so with all cores of a large
+/// machine, the ratio would depend on their number.
+fn checked_slot_count() -> usize {
+    core_count().min(2)
+}
+
 /// The metrics of a completed benchmark run, each with the name of its section.
 #[derive(Debug, Default)]
 pub struct BenchReport(Vec<(String, Metric)>);

@@ -12,13 +12,14 @@ use std::{io, thread};
 use crate::metric::{MetricSpec, Threshold};
 use crate::peers::Peer;
 use crate::runner::CommandRunner;
-use crate::workloads::{COMMAND_COUNT, COMMANDS, NOOP_TASK_COUNT, noop_tasks, numbered_lines};
-use crate::{Bench, core_count};
+use crate::workloads::{COMMAND_COUNT, COMMANDS, NOOP_TASK_COUNT, noop_tasks, numbered_lines, with_options};
+use crate::{Bench, checked_slot_count, core_count};
 
 /// A batch whose rate is measured, including Titan's startup and shutdown.
 struct Throughput {
     name: &'static str,
-    measure_rate: fn(&CommandRunner) -> io::Result<f64>,
+    /// Takes the option that sets the number of slots.
+    measure_rate: fn(&CommandRunner, &str) -> io::Result<f64>,
     /// The requirement on the ratio to the spawn loop.
     threshold: Threshold,
     /// The tools to compare with, and the number of tasks for each. A slow tool gets fewer.
@@ -28,8 +29,9 @@ struct Throughput {
 const THROUGHPUTS: [Throughput; 2] = [
     Throughput {
         name: "commands, journaled, output captured",
-        measure_rate: |runner| {
-            Ok(f64::from(COMMAND_COUNT) / runner.run_workload(COMMANDS, &numbered_lines(COMMAND_COUNT))?.seconds)
+        measure_rate: |runner, slots_option| {
+            let workload = with_options(COMMANDS, slots_option);
+            Ok(f64::from(COMMAND_COUNT) / runner.run_workload(&workload, &numbered_lines(COMMAND_COUNT))?.seconds)
         },
         threshold: Threshold::AtLeast(0.5, 0.85),
         peers: &[
@@ -42,8 +44,9 @@ const THROUGHPUTS: [Throughput; 2] = [
     },
     Throughput {
         name: "no-op kernel tasks, journaled",
-        measure_rate: |runner| {
-            Ok(f64::from(NOOP_TASK_COUNT) / runner.run_workload(&noop_tasks(NOOP_TASK_COUNT), "")?.seconds)
+        measure_rate: |runner, slots_option| {
+            let workload = with_options(&noop_tasks(NOOP_TASK_COUNT), slots_option);
+            Ok(f64::from(NOOP_TASK_COUNT) / runner.run_workload(&workload, "")?.seconds)
         },
         threshold: Threshold::AtLeast(25.0, 80.0),
         peers: &[(Peer::Dask, 1000)],
@@ -53,13 +56,25 @@ const THROUGHPUTS: [Throughput; 2] = [
 /// Runs the task benchmarks.
 pub(crate) fn measure(bench: &mut Bench) -> io::Result<()> {
     for Throughput { name, measure_rate, threshold, peers } in THROUGHPUTS {
-        bench.measure(MetricSpec::new(name, "/s", "bare spawn loop", threshold), |runner| {
-            Ok((measure_rate(runner)?, spawn_loop_rate(COMMAND_COUNT, core_count())?))
-        })?;
+        let rate_with = |runner: &CommandRunner, slots: usize| measure_rate(runner, &format!("-j{slots}"));
+        let checked_slots = checked_slot_count();
+        let loop_rows = if checked_slots == core_count() {
+            vec![(name.to_owned(), checked_slots, threshold)]
+        } else {
+            vec![
+                (name.to_owned(), core_count(), Threshold::Informational),
+                (format!("{name}, {checked_slots} slots"), checked_slots, threshold),
+            ]
+        };
+        for (name, slots, threshold) in loop_rows {
+            bench.measure(MetricSpec::new(name, "/s", "bare spawn loop", threshold), |runner| {
+                Ok((rate_with(runner, slots)?, spawn_loop_rate(COMMAND_COUNT, slots)?))
+            })?;
+        }
         for &(peer, task_count) in peers {
             if bench.compares_with(peer) {
                 bench.measure(MetricSpec::new(name, "/s", peer.name(), Threshold::Informational), |runner| {
-                    Ok((measure_rate(runner)?, f64::from(task_count) / peer.time_tasks(runner, task_count)?))
+                    Ok((rate_with(runner, core_count())?, f64::from(task_count) / peer.time_tasks(runner, task_count)?))
                 })?;
             }
         }
