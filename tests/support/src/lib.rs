@@ -17,7 +17,7 @@
 //! - [`project_fixtures`]: input files for tests that upload a whole project to the hosts.
 //! - [`local_comparison`]: compares remote results with a local run.
 //! - [`transcript`]: runs the commands of the manual, and checks their output.
-//! - [`benchmark`]: inputs, timing and statistics for the benchmarks.
+//! - [`benchmark`]: input files for the benchmarks, and the statistics that compare two builds.
 //!
 //! The `bin` directory contains two helper programs: `older` simulates an older Linux kernel, and `wire` delays or
 //! corrupts traffic.
