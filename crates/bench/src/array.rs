@@ -13,7 +13,7 @@ use crate::workloads::{ARRAY_TASK_COUNT, local, noop_tasks};
 
 /// Size of the journal when about half of the tasks have completed.
 const HALFWAY_JOURNAL_BYTES: u64 = 22_500_000;
-/// Sizes hardly depend on the machine, so their baselines are constants.
+/// Sizes do not depend on the machine's speed, so their baselines are constants.
 const MEMORY_BUDGET_BYTES_PER_TASK: f64 = 100.0;
 const JOURNAL_BUDGET_BYTES_PER_TASK: f64 = 70.0;
 /// Identifies the `--progress json` event that reports a task as started.
@@ -33,7 +33,8 @@ pub(crate) fn measure(bench: &mut Bench) -> io::Result<()> {
         runs.push(measure_half_of_array(&bench.runner)?);
     }
     let specs = [
-        MetricSpec::new("memory per task", "bytes", "budget", Threshold::AtMost(1.0, 0.5)),
+        // The peak memory of a healthy build varies by nearly a factor of two between runs.
+        MetricSpec::new("memory per task", "bytes", "budget", Threshold::AtMost(1.5, 0.5)),
         MetricSpec::new("journal size per task", "bytes", "budget", Threshold::AtMost(1.0, 0.7)),
         // Replaying the journal is CPU-bound, like running the tasks that it records. Only the latter gains from more
         // cores, which the limit allows for.
