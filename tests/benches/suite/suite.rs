@@ -101,7 +101,7 @@ impl<'a> Suite<'a> {
     }
 
     /// Returns the reason why the section has failed, if it has.
-    pub(crate) fn verdict(&self) -> io::Result<()> {
+    pub(crate) fn result(&self) -> io::Result<()> {
         if !self.failures.is_empty() {
             return Err(io::Error::other(format!("failed cases: {}", self.failures.join("; "))));
         }
