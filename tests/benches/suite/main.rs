@@ -100,8 +100,7 @@ fn section_passes((name, heading, measure): Section, mut suite: Suite<'_>) -> bo
     if !suite.metrics().is_empty() {
         print!("{}", format_table(suite.metrics()));
     }
-    let result =
-        result.unwrap_or_else(|_| Err(io::Error::other("a benchmark panicked"))).and_then(|()| suite.result());
+    let result = result.unwrap_or_else(|_| Err(io::Error::other("a benchmark panicked"))).and_then(|()| suite.result());
     match &result {
         Ok(()) => eprintln!("{name}: passed in {seconds:.0} s"),
         Err(error) => eprintln!("{name}: FAILED in {seconds:.0} s: {error}"),
