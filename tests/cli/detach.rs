@@ -156,6 +156,23 @@ fn attach_fails_if_earlier_foreground_output_is_missing() {
 const THREE_HOST_CLUSTER: &str = "[scheduler]\nheartbeat = \"500ms\"\n[[host]]\nname = \"a\"\ncommand = [\"sh\"]\nslots = 1\n[[host]]\nname = \"b\"\ncommand = [\"sh\"]\nslots = 1\n[[host]]\nname = \"c\"\ncommand = [\"sh\"]\nslots = 1\n";
 
 #[test]
+fn startup_messages_appear_once_and_attach_does_not_repeat_them() {
+    let _permit = BudgetPermit::acquire(3);
+    for managers in ["local", "a"] {
+        let env = TestEnv::new();
+        env.write_cluster(THREE_HOST_CLUSTER);
+        env.write("b.toml", "[[job]]\nname = 'greet'\nshell = 'echo hello'\n");
+        let start = env.run_titan(&format!("batch --detach --managers {managers} --cluster c.toml b.toml"));
+        let messages = start.assert_exit_code(0).stderr;
+        assert_eq!(messages.matches("titan: hosts: c.toml").count(), 1, "{messages}");
+        assert_eq!(env.run_titan("attach -q").assert_exit_code(0).stderr, "");
+        let replay = env.run_titan("attach").assert_exit_code(0).stderr;
+        assert!(replay.contains("1 task") && !replay.contains("titan: hosts:"), "{replay}");
+        env.wait_for_cleanup();
+    }
+}
+
+#[test]
 fn results_are_readable_before_download() {
     let _permit = BudgetPermit::acquire(3);
     let env = TestEnv::new();

@@ -87,11 +87,6 @@ pub(crate) fn handover_placement() -> Option<&'static ReplicaPlacement> {
     HANDOVER_PLACEMENT.get()
 }
 
-/// Returns `true` if a background process has already saved its stderr in the batch directory.
-pub(crate) fn has_saved_stderr(batch_path: &Path) -> bool {
-    batch_path.join(STDERR_FILE).exists()
-}
-
 /// Returns `true` if the batch runs or has run in the background, either locally or on its hosts.
 pub(crate) fn is_detached(batch: &StoredBatch) -> bool {
     batch.path.join(STDOUT_FILE).exists() || DetachRecord::read(&batch.path).is_some()
@@ -354,10 +349,9 @@ pub(crate) fn detach_from_terminal(batch_path: &Path, has_printed: bool) -> Resu
         if io::stdin().is_terminal() {
             rustix::stdio::dup2_stdin(File::open("/dev/null")?)?;
         }
-        rustix::stdio::dup2_stderr(stderr_file)?;
         let mut parent_pipe = File::from(io::stdout().as_fd().try_clone_to_owned()?);
         parent_pipe.write_all(&[batch_path.as_os_str().as_bytes(), b"\0"].concat())?;
-        stdio::set_message_pipe(parent_pipe);
+        stdio::redirect_stderr(stderr_file, parent_pipe)?;
         Ok(rustix::stdio::dup2_stdout(stdout_file)?)
     };
     detach().map_err(|error| background_error(&error))

@@ -51,17 +51,22 @@ pub(crate) fn stdout_error(error: &io::Error) -> CliError {
 
 /// Writes a line to stderr, ignoring errors: a closed stderr must not stop a batch.
 pub(crate) fn print_stderr(line: &str) {
+    // The lock keeps `redirect_stderr` from running between the two writes, which would show the line twice.
+    let mut stderr = io::stderr().lock();
     // Use a single write, so that task output cannot appear between the line and its newline.
-    let _ = io::stderr().write_all(format!("{line}\n").as_bytes());
+    let _ = stderr.write_all(format!("{line}\n").as_bytes());
     copy_to_message_pipe(line);
 }
 
-/// Sets the pipe that gets a copy of all subsequent messages, until its reader closes it.
-pub(crate) fn set_message_pipe(pipe: File) {
-    let _ = MESSAGE_PIPE.set(pipe);
+/// Redirects stderr to `file`. `message_pipe` gets a copy of all subsequent messages, until its reader closes it.
+pub(crate) fn redirect_stderr(file: File, message_pipe: File) -> io::Result<()> {
+    let _stderr = io::stderr().lock();
+    rustix::stdio::dup2_stderr(file)?;
+    MESSAGE_PIPE.get_or_init(|| message_pipe);
+    Ok(())
 }
 
-/// Copies a message to the pipe set by [`set_message_pipe`], if any.
+/// Copies a message to the pipe set by [`redirect_stderr`], if any.
 pub(crate) fn copy_to_message_pipe(line: &str) {
     let _ = MESSAGE_PIPE.get().map(|mut pipe| pipe.write_all(format!("{line}\n").as_bytes()));
 }

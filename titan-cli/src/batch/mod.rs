@@ -106,14 +106,13 @@ impl<'a> TerminalPresenter<'a> {
         let directory = prepared.directory();
         let progress = ProgressDisplay::new(batch, run.monitor());
         let is_download = matches!(mode, RunMode::Download(_));
-        // Omit the line if an earlier background process has already saved its messages for `titan attach`.
-        if let Some(host_summary) =
-            host_summary_line(batch).filter(|_| !(is_download && background::has_saved_stderr(directory.path())))
-        {
-            progress.print_info(&format!("titan: {host_summary}"));
-        }
-        if !prepared.is_new() && !is_download {
-            progress.print_info(&format_resume_message(directory, prepared.recovered()));
+        if !is_download {
+            if let Some(host_summary) = host_summary_line(batch) {
+                progress.print_info(&format!("titan: {host_summary}"));
+            }
+            if !prepared.is_new() {
+                progress.print_info(&format_resume_message(directory, prepared.recovered()));
+            }
         }
         let prints_output = batch.kind != BatchKind::Kernel && !batch.output.mode.is_muted();
         Self {
@@ -157,6 +156,10 @@ impl Presenter for TerminalPresenter<'_> {
     }
 
     fn take_reporter(&mut self) -> Result<Box<dyn ResultReporter>, Error> {
+        if background::is_background_process() {
+            // The messages so far are for the terminal, not for `titan attach`.
+            self.progress.flush();
+        }
         background::detach_from_terminal(self.directory.path(), self.has_printed)?;
         Ok(Box::new(TaskReporter::new(self.batch, self.directory, &self.progress, self.retry_failed)?))
     }

@@ -201,6 +201,11 @@ impl ProgressDisplay {
         self.renderer.submit(move |renderer| renderer.print_line(&line));
     }
 
+    /// Waits for queued messages to be written.
+    pub(crate) fn flush(&self) {
+        self.renderer.write_exclusive(|| ());
+    }
+
     /// Removes the progress display, and waits for queued messages to be written.
     pub(crate) fn finish(&self) {
         self.renderer.finish();
