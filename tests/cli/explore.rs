@@ -330,10 +330,11 @@ fn untrusted_clients_are_rejected_and_cannot_block_server() {
         client.send(&client.view_request(&invalid_fields)).assert_exit_code(400);
     }
 
-    // Idle connections must not lock out a client that sends a request.
-    let idle_connections: Vec<TcpStream> = (0..1_000).map(|_| client.connect()).collect();
+    // Idle connections must not lock out a client that sends a request. The server keeps 32, and closes the oldest.
+    let mut idle_connections: Vec<TcpStream> = (0..100).map(|_| client.connect()).collect();
     let response = client.send(&client.view_request(&json!({}))).assert_exit_code(200);
     assert!(response.stdout_text().contains("\"done\":true"), "{} bytes", response.stdout.len());
+    assert_eq!(idle_connections[0].read(&mut [0]).unwrap(), 0);
     drop(idle_connections);
 
     titan.send_signal(Signal::INT);
