@@ -21,7 +21,8 @@ use titan_tests::testbed::wait_until;
 
 /// Environment variable with the directory that contains the `titan-VERSION` executables.
 const RELEASES_DIR_ENV_VAR: &str = "TITAN_TEST_RELEASES";
-const RELEASES: [&str; 3] = [release_0_2::VERSION, raft_releases::VERSIONS[0], raft_releases::VERSIONS[1]];
+const RELEASES: [&str; 4] =
+    [release_0_2::VERSION, raft_releases::VERSIONS[0], raft_releases::VERSIONS[1], raft_releases::VERSIONS[2]];
 /// Number of tasks in the batch of [`start_detached_batch`].
 const TASK_COUNT: usize = 5;
 const EXPECTED_STDOUT: &str = "1\n2\n3\n4\n5\n";

@@ -11,7 +11,7 @@ use titan_tests::test_env::shell_hosts::{
 
 use super::{TASK_COUNT, assert_cleaned_up, assert_outputs_downloaded, release_executable, start_detached_batch};
 
-pub(super) const VERSIONS: [&str; 2] = ["0.3.0", "0.4.0"];
+pub(super) const VERSIONS: [&str; 3] = ["0.3.0", "0.4.0", "0.5.0"];
 
 #[test]
 fn control_commands_apply_and_survive_failover() {

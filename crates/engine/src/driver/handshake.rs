@@ -14,7 +14,7 @@ use titan_proto::handshake::{GOODBYE, HandshakeError, HandshakeMessage, Hello, H
 use titan_proto::hash::sha256_hex;
 use titan_proto::id::{Epoch, SessionId};
 use titan_proto::message::{SessionConfig, ToAgent};
-use titan_proto::{PREVIOUS_PROTOCOL_VERSION, PROTOCOL_VERSION};
+use titan_proto::{ADOPTABLE_VERSIONS, PROTOCOL_VERSION};
 use titan_store::retained_files::retention_key;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::{Instant, timeout};
@@ -55,7 +55,7 @@ pub fn rendezvous_name(batch_secret: u64, host_name: &str) -> String {
 pub enum AcceptedBuilds {
     /// Only the manager's own build, because the kernels of another build might not produce bit-identical results.
     Identical,
-    /// The manager's own build, or any build of this or the previous protocol version if the agent is already running
+    /// The manager's own build, or any build of an adoptable protocol version if the agent is already running
     /// the batch. Upgrading Titan then does not interrupt running commands.
     IdenticalOrRunning,
 }
@@ -72,7 +72,7 @@ pub async fn read_hello(
         if let Some((HandshakeMessage::Hello(hello), hello_len)) = decoded {
             let accepts_other_build = accepted_builds == AcceptedBuilds::IdenticalOrRunning && hello.session.is_some();
             let expected_build = if accepts_other_build { hello.build.clone() } else { titan_agent::build_id() };
-            let is_adoptable_release = accepts_other_build && hello.version == PREVIOUS_PROTOCOL_VERSION;
+            let is_adoptable_release = accepts_other_build && ADOPTABLE_VERSIONS.contains(&hello.version);
             if !is_adoptable_release && let Err(error) = hello.check_compatibility(&expected_build) {
                 // Agents of other protocol versions also understand the goodbye message.
                 let _ = link.writer.write_all(GOODBYE).await;

@@ -21,7 +21,7 @@ use titan_proto::handshake::Hello;
 use titan_proto::id::SessionId;
 use titan_proto::message::{HeldAttempt, MAX_HELD_ATTEMPTS, ToAgent};
 use titan_proto::session::Session;
-use titan_proto::{PREVIOUS_PROTOCOL_VERSION, codec};
+use titan_proto::{COMPRESSION_VERSION, STORED_RESULTS_VERSION, codec};
 use tokio::io::AsyncWriteExt;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout};
@@ -68,7 +68,7 @@ impl HostSupervisor {
         let (commands, command_rx) = mpsc::unbounded_channel();
         let mut session = Session::new(context.clock.now(), context.heartbeat_interval);
         session.send(self.encode_config(&capacity));
-        let can_save_traffic = hello.version > PREVIOUS_PROTOCOL_VERSION && !self.launcher.is_local();
+        let can_save_traffic = hello.version >= COMPRESSION_VERSION && !self.launcher.is_local();
         if can_save_traffic && !link.stats.is_compressed {
             session.enable_compression();
             session.send(codec::encode(&ToAgent::EnableCompression).expect("the message has no fields"));
@@ -110,7 +110,7 @@ impl HostSupervisor {
             throttle: context.throttle.clone(),
             ack_gate: context.ack_gate.clone(),
             stop_rx: context.stop_rx.clone(),
-            can_store_results: hello.version > PREVIOUS_PROTOCOL_VERSION,
+            can_store_results: hello.version >= STORED_RESULTS_VERSION,
         };
         let held_attempts = match adopts_attempts {
             true => self.read_held_attempts(&mut connection, &mut link, session_id).await,
