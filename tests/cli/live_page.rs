@@ -2,13 +2,12 @@
 //! network namespace.
 
 use std::fs;
-use std::io::{Read, Write};
-use std::net::TcpStream;
 use std::path::Path;
 
 use serde_json::{Value, json};
 use titan_tests::browser::{self, Browser, LoopbackNamespace, Viewport};
 use titan_tests::explore_page::spawn_explorer;
+use titan_tests::live_server::LiveServer;
 use titan_tests::program::titan_path;
 use titan_tests::test_env::batches::{count_tasks_in_state, latest_batch_dir, spawn_titan};
 use titan_tests::test_env::shell_hosts::{wait_for_status, write_shell_cluster};
@@ -150,41 +149,6 @@ fn report_file_has_searchable_task_table() {
     filter_tasks(&mut browser, "task-state", "COMPLETED", "1 3");
     filter_tasks(&mut browser, "task-text", "PLUM", "3");
     assert_eq!(browser.console_errors(), [""; 0]);
-}
-
-/// The server of the latest batch's live page, without a browser.
-struct LiveServer {
-    address: String,
-    /// The path of the page, with its final slash.
-    root: String,
-    _process: TestProcess,
-}
-
-impl LiveServer {
-    fn start(env: &TestEnv) -> Self {
-        let (process, url) = spawn_explorer(&mut env.titan_command("report --serve --no-open"));
-        let (address, token) = url.strip_prefix("http://").unwrap().split_once('/').unwrap();
-        Self { address: address.to_owned(), root: format!("/{token}"), _process: process }
-    }
-
-    /// Returns the head and the body of the response.
-    fn request(&self, request_line: &str, host: &str, cookie: &[u8]) -> (String, String) {
-        let mut stream = TcpStream::connect(&self.address).unwrap();
-        let head = format!("{request_line} HTTP/1.1\r\nHost: {host}\r\nCookie: other=");
-        stream.write_all(&[head.as_bytes(), cookie, b"\r\n\r\n"].concat()).unwrap();
-        let mut response = String::new();
-        stream.read_to_string(&mut response).unwrap();
-        let (head, body) = response.split_once("\r\n\r\n").unwrap();
-        (head.to_owned(), body.to_owned())
-    }
-
-    fn get(&self, route: &str) -> String {
-        self.request(&format!("GET {}{route}", self.root), &self.address, b"").1
-    }
-
-    fn get_json(&self, route: &str) -> Value {
-        serde_json::from_str(&self.get(route)).unwrap()
-    }
 }
 
 #[test]

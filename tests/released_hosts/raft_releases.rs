@@ -1,15 +1,19 @@
 //! Tests with the releases whose host daemons use the same Raft protocol and file formats as the current build.
 
 use rustix::process::Signal;
-use titan_tests::test_env::TestEnv;
+use titan_tests::live_server::LiveServer;
 use titan_tests::test_env::batches::{kill_titan, read_stdout, spawn_titan};
 use titan_tests::test_env::process::send_signal;
 use titan_tests::test_env::shell_hosts::{
     THREE_HOSTS, assert_each_ran_once, blocking_task_script, daemon_pids, kill_leader, spawn_viewer, wait_for_leader,
     wait_for_started_tasks, wait_for_status, wait_for_task_counts, write_shell_cluster,
 };
+use titan_tests::test_env::{TestEnv, WAIT_TIMEOUT};
+use titan_tests::testbed::wait_until;
 
-use super::{TASK_COUNT, assert_cleaned_up, assert_outputs_downloaded, release_executable, start_detached_batch};
+use super::{
+    TASK_COUNT, assert_cleaned_up, assert_outputs_downloaded, release_executable, run_release, start_detached_batch,
+};
 
 pub(super) const VERSIONS: [&str; 3] = ["0.3.0", "0.4.0", "0.5.0"];
 
@@ -53,6 +57,31 @@ fn batch_completes_when_one_daemon_restarts_as_current_build() {
             &env.run_titan(&format!("attach {batch_id}")).assert_exit_code(0).stdout_text(),
         );
         assert_outputs_downloaded(&env);
+        assert_cleaned_up(&env);
+    }
+}
+
+#[test]
+fn live_page_shows_output_after_earlier_release_replaces_current_daemon() {
+    for version in VERSIONS {
+        let env = TestEnv::new();
+        write_shell_cluster(&env, &["alpha"], /* slots */ 1);
+        let kill_daemon = || {
+            let pids = || [daemon_pids(&env, "alpha", "supervise"), daemon_pids(&env, "alpha", "serve")].concat();
+            let killed_pids = pids();
+            killed_pids.iter().for_each(|pid| send_signal(*pid, Signal::KILL));
+            wait_until(WAIT_TIMEOUT, "the daemon is gone", || !pids().iter().any(|pid| killed_pids.contains(pid)));
+        };
+        run_release(&env, version, "map --detach --cluster c.toml -s 'expr {} + 4000' ::: 321");
+        wait_for_status(&env, "the batch finishes", |status| status["state"] == "COMPLETED");
+        // Each client restarts the daemon as its own release.
+        kill_daemon();
+        let server = LiveServer::start(&env);
+        kill_daemon();
+        run_release(&env, version, "export");
+        assert!(server.get("content?task=1").contains("4321"), "{version}");
+        server.stop();
+        assert_eq!(env.run_titan("attach").assert_exit_code(0).stdout_text(), "4321\n");
         assert_cleaned_up(&env);
     }
 }

@@ -11,6 +11,7 @@
 //! - [`membership`], [`certificates`]: the daemons of a batch and their TLS certificates.
 //! - [`daemon_hosts`]: the mapping from hosts to the machines that run their daemons.
 //! - [`record`]: the record format of the replicated log.
+//! - [`selection`], [`result_query`]: what a reader asks for, of the whole log and of single results.
 //! - [`transfer`], [`upload`]: the format in which files are sent, and uploads through a host's blob cache.
 //! - [`paced_stream`]: flow control and compression for a client's connection.
 //! - [`diagnostics`]: `TITAN_LOG` and each daemon's log file.
@@ -72,6 +73,8 @@ pub mod membership;
 mod paced_stream;
 mod protocol;
 mod record;
+mod result_query;
+pub mod selection;
 mod transfer;
 mod upload;
 mod wire;

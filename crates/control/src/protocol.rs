@@ -18,6 +18,8 @@ use titan_proto::message::TransferSample;
 use titan_store::request::BatchResponse;
 
 use crate::membership::{Membership, NodeId};
+use crate::result_query::ResultQuery;
+use crate::selection::LogSelection;
 
 /// The error message of a host that does not have the requested batch. Clients of other releases match on this text.
 pub(crate) const NO_BATCH_MESSAGE: &str = "this host has no batch";
@@ -90,6 +92,15 @@ pub(crate) enum DaemonCall {
     },
     /// Like [`Self::Follow`], but also reports [`FollowMessage::Backlog`], and omits the bodies that the client has.
     ResumeFollow(FollowStart),
+    /// Like [`Self::ResumeFollow`], but omits what is not selected. A daemon of Titan 0.5.0 or earlier closes the
+    /// connection instead, and also lacks the calls below.
+    FollowSelection(FollowStart, LogSelection),
+    /// Replies with a sequence of [`ResultMessage`](crate::result_query::ResultMessage)s.
+    ReadResults {
+        /// The answer covers at least this many records of the log.
+        record_count: u64,
+        query: ResultQuery,
+    },
 }
 
 /// Where a download of the replicated log starts.
@@ -166,6 +177,8 @@ pub(crate) enum FollowMessage {
     Status(Box<ReplicaStatus>),
     /// The total length of the bodies that are waiting to be sent, as far as they have been counted.
     Backlog(u64),
+    /// Stands for this many records with chunks of results that the client has not selected.
+    Skipped(u64),
 }
 
 /// The parameters for starting the agent on a daemon's host, or for connecting to it if it is already running.

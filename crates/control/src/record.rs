@@ -41,8 +41,14 @@ impl RecordHeader {
         decoded.ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, "the batch's replicated log is corrupt"))
     }
 
-    pub(crate) fn is_result_chunk(header: &[u8]) -> bool {
-        header.first() == Some(&RESULT_CHUNK_TAG)
+    /// Returns the attempt and the offset if `header` is that of a chunk. It does not decode other headers.
+    pub(crate) fn decode_result_chunk(header: &[u8]) -> io::Result<Option<(AttemptId, u64)>> {
+        if header.first() == Some(&RESULT_CHUNK_TAG)
+            && let Self::ResultChunk { attempt, offset } = Self::decode(header)?
+        {
+            return Ok(Some((attempt, offset)));
+        }
+        Ok(None)
     }
 }
 
@@ -51,14 +57,19 @@ pub(crate) fn encode_result_chunk_header(attempt: AttemptId, offset: u64) -> Vec
     codec::encode_compact(&(RESULT_CHUNK_TAG, attempt, offset)).expect("three numbers fit into a message")
 }
 
+/// Encodes `entries` as one header. Fails if they exceed the message size limit.
+pub(crate) fn encode_entries_header(entries: &[JournalEntry]) -> io::Result<Vec<u8>> {
+    Ok([&[ENTRIES_TAG][..], &codec::encode_compact(&entries).map_err(io::Error::other)?].concat())
+}
+
 /// Encodes `entries` as one header, or as several if they exceed the message size limit. Appends the encoded headers to
 /// `headers`.
 pub(crate) fn encode_entries(entries: &[JournalEntry], headers: &mut Vec<Vec<u8>>) -> io::Result<()> {
-    match (codec::encode_compact(&entries), entries) {
+    match (encode_entries_header(entries), entries) {
         (_, []) => {}
-        (Ok(bytes), _) => headers.push([&[ENTRIES_TAG][..], &bytes].concat()),
+        (Ok(header), _) => headers.push(header),
         (Err(error), [entry]) => {
-            encode_entries(&entry.split_in_half().ok_or_else(|| io::Error::other(error))?, headers)?;
+            encode_entries(&entry.split_in_half().ok_or(error)?, headers)?;
         }
         (Err(_), _) => {
             let (first, second) = entries.split_at(entries.len() / 2);
@@ -108,7 +119,7 @@ mod tests {
         let attempt = AttemptId { epoch: Epoch(3), number: 1 << 20 };
         let offset = u64::MAX;
         let chunk_header = encode_result_chunk_header(attempt, offset);
-        assert!(RecordHeader::is_result_chunk(&chunk_header));
+        assert_eq!(RecordHeader::decode_result_chunk(&chunk_header).unwrap(), Some((attempt, offset)));
         assert_eq!(RecordHeader::decode(&chunk_header).unwrap(), RecordHeader::ResultChunk { attempt, offset });
         let entries = vec![values_entry(0, 1), JournalEntry::CancelRequested];
         assert_eq!(round_trip(&entries).unwrap(), [RecordHeader::Entries(entries)]);
@@ -154,7 +165,7 @@ mod fuzz {
             with_memory_limit(MAX_MEMORY_BYTES + 256 * header.len(), || {
                 if let Ok(decoded) = RecordHeader::decode(&header) {
                     assert_eq!(
-                        RecordHeader::is_result_chunk(&header),
+                        RecordHeader::decode_result_chunk(&header).unwrap().is_some(),
                         matches!(decoded, RecordHeader::ResultChunk { .. })
                     );
                 }

@@ -8,6 +8,7 @@ use titan_config::cluster::Host;
 use titan_config::text::printable;
 use titan_config::{Diagnostic, Error, ErrorKind};
 use titan_control::client::{BatchClient, RequestDelivery};
+use titan_control::selection::ResultPart;
 use titan_engine::driver::handshake::{AcceptedBuilds, read_hello, rendezvous_name, shut_down_agent};
 use titan_engine::outcome::BatchOutcome;
 use titan_engine::runtime::block_on;
@@ -163,7 +164,7 @@ impl BatchHandle {
         else {
             return Ok(false);
         };
-        if let Some(snapshot) = self.current_state()?.snapshot {
+        if let Some(snapshot) = self.current_state_with(ResultPart::Output)?.snapshot {
             import_from_snapshot(&snapshot.path, &opened.directory)?;
         }
         let &EndMarker { completion, exit_code, state, at_ms } = end_marker;

@@ -8,6 +8,7 @@ use titan_config::Error;
 use titan_config::cluster::Host;
 use titan_config::text::{pluralize, printable};
 use titan_control::client::{BatchClient, DetachedBatchSnapshot, UserHooks};
+use titan_control::selection::{FileLists, LogSelection, ResultPart};
 use titan_engine::runtime::block_on;
 use titan_engine::tally::files::FileSummary;
 use titan_fs::parent_dir;
@@ -115,10 +116,16 @@ impl BatchHandle {
         crate::known_hosts::read(&self.stored.path)
     }
 
-    /// Returns a local directory with the batch's journal and the stored output of its tasks, downloading them if the
-    /// batch is detached.
+    /// Returns a local directory with the batch's journal, downloading it if the batch is detached.
     pub fn current_state(&self) -> Result<LocalBatchState, Error> {
-        let take_snapshot = async { Ok::<_, Error>(self.client().snapshot().await?.map(|updater| updater.snapshot)) };
+        self.current_state_with(ResultPart::Nothing)
+    }
+
+    /// Like [`Self::current_state`], but also downloads a part of every result.
+    pub(crate) fn current_state_with(&self, results: ResultPart) -> Result<LocalBatchState, Error> {
+        let selection = LogSelection::new(results, FileLists::Omitted);
+        let take_snapshot =
+            async { Ok::<_, Error>(self.client().snapshot(selection).await?.map(|updater| updater.snapshot)) };
         let snapshot = if self.is_detached() { block_on(take_snapshot)? } else { None };
         let path = snapshot.as_ref().map_or(&self.stored.path, |snapshot| &snapshot.path).clone();
         Ok(LocalBatchState { batch: StoredBatch { path, ..self.stored.clone() }, snapshot })

@@ -71,3 +71,4 @@ pub use recover::RecoveryGoal;
 pub use resume::{ResumeOptions, ResumeOutcome, default_batch_to_resume};
 pub use run::{BatchRun, FinishedRun, OpenBatch, RunMode};
 pub use start::{NewBatch, StartOptions, check, forecast};
+pub use titan_control::selection::FileLists;

@@ -1,15 +1,20 @@
 //! Reads a batch's status, tasks and output, whether it is local or detached, and keeps them current.
 
+use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::Duration;
 
+use kernels::PreviewPatch;
 use titan_config::Error;
 use titan_control::client::{BatchClient, SnapshotUpdater};
+use titan_control::selection::{FileLists, LogSelection, ResultPart};
+use titan_proto::id::AttemptId;
 use titan_report::ReportSource;
+use titan_spec::batch::Job;
 use titan_store::StoredBatch;
 use titan_store::detached::DetachRecord;
 use titan_store::end_marker::{BatchLifecycle, EndMarker};
-use titan_store::history::{AttemptRecord, BatchHistory, HistoryReader};
+use titan_store::history::{AttemptRecord, BatchHistory, HistoryReader, OutputExtent};
 use titan_store::spool::StoredResult;
 use titan_store::view::BatchView;
 
@@ -19,22 +24,26 @@ const LOCAL_POLL_INTERVAL: Duration = Duration::from_millis(300);
 const REMOTE_POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// A read-only copy of everything that is known about a batch. It must stay in the Tokio runtime that created it.
+///
+/// The results of a detached batch stay on its hosts until [`Self::load_outputs`] or [`Self::load_previews`] asks.
 pub struct BatchReader {
     pub stored: StoredBatch,
     pub view: BatchView,
     client: BatchClient,
+    file_lists: FileLists,
     /// A temporary local copy of a detached batch.
     remote: Option<SnapshotUpdater>,
     journal: HistoryReader,
 }
 
 impl BatchHandle {
-    /// Reads the batch. If it is detached, this downloads its log into a temporary directory.
-    pub async fn read(&self) -> Result<BatchReader, Error> {
+    /// Reads the batch. If it is detached, this downloads its journal into a temporary directory.
+    pub async fn read(&self, file_lists: FileLists) -> Result<BatchReader, Error> {
         let mut reader = BatchReader {
             stored: self.stored.clone(),
             view: BatchView::default(),
             client: self.client(),
+            file_lists,
             remote: None,
             journal: self.local_history(),
         };
@@ -60,7 +69,8 @@ impl BatchReader {
             self.set_remote(None);
         }
         while self.remote.is_none() {
-            if let Some(remote) = self.client.snapshot().await? {
+            let selection = LogSelection::new(ResultPart::Nothing, self.file_lists);
+            if let Some(remote) = self.client.snapshot(selection).await? {
                 self.set_remote(Some(remote));
                 break;
             }
@@ -76,6 +86,35 @@ impl BatchReader {
             self.journal.history.observe_running(&self.view.progress, titan_system::now_ms());
         }
         Ok(())
+    }
+
+    /// Makes the output of attempts readable, as of the last refresh or later. If the batch has been downloaded
+    /// meanwhile, this also advances the history to its end.
+    pub async fn load_outputs(
+        &mut self,
+        select: impl for<'h> FnOnce(&'h BatchHistory) -> Vec<(&'h AttemptRecord, OutputExtent)>,
+    ) -> Result<(), Error> {
+        let Some(remote) = &mut self.remote else { return Ok(()) };
+        let history = &self.journal.history;
+        let mut attempts = select(history);
+        // The result of a kernel's task is binary data.
+        attempts.retain(|(attempt, _)| history.job(attempt.task.job).is_none_or(Job::is_command));
+        if !remote.load_outputs(&attempts).await? {
+            self.set_remote(None);
+            self.view = BatchView::load_with_history(&self.stored, &mut self.journal)?;
+        }
+        Ok(())
+    }
+
+    /// Returns the preview patches of those of a kernel's tasks whose results are only on the hosts. Each task is given
+    /// by its index and the attempt that completed it.
+    pub async fn load_previews(
+        &mut self,
+        tasks: &[(u32, AttemptId)],
+        max_size: (u32, u32),
+    ) -> Result<BTreeMap<u32, Option<PreviewPatch>>, Error> {
+        let Some(remote) = &mut self.remote else { return Ok(BTreeMap::new()) };
+        remote.load_previews(tasks, max_size).await
     }
 
     /// Switches to another journal, which is then read from its start.
@@ -109,11 +148,12 @@ impl BatchReader {
 
     /// Returns the directories that hold results and output. A snapshot omits what was already downloaded.
     pub fn result_dirs(&self) -> Vec<&Path> {
-        let snapshot_dir = self.remote.as_ref().map(|remote| remote.snapshot.path.as_path());
-        snapshot_dir.into_iter().chain([self.stored.path.as_path()]).collect()
+        let mut dirs = self.remote.as_ref().map(SnapshotUpdater::result_dirs).unwrap_or_default();
+        dirs.push(&self.stored.path);
+        dirs
     }
 
-    /// Opens the stdout and stderr of an attempt, if any were stored.
+    /// Opens the stdout and stderr of an attempt, if any were stored and, for a detached batch, loaded.
     pub fn open_output(&self, attempt: &AttemptRecord) -> Option<StoredResult> {
         self.history().open_output(attempt, &self.result_dirs())
     }

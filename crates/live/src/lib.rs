@@ -50,7 +50,7 @@ pub struct LiveReport {
     refreshed_at: Instant,
     /// Counts the refreshes that may have changed the content.
     version: u64,
-    /// Why the last refresh failed.
+    /// Why the last refresh failed, or a download since then.
     refresh_error: Option<Error>,
     /// `None` unless the batch renders an image.
     preview: Option<RenderPreview>,
@@ -81,9 +81,12 @@ impl LiveReport {
             self.refresh().await;
         }
         match request {
-            PageRequest::Page => Some(Response::html(self.reader.report_source().render_page(PageKind::Live))),
+            PageRequest::Page => {
+                self.load_outputs(None).await;
+                Some(Response::html(self.reader.report_source().render_page(PageKind::Live)))
+            }
             PageRequest::Status => Some(Response::json(&self.status())),
-            PageRequest::Content(request) => Some(Response::json(&self.content(&request))),
+            PageRequest::Content(request) => Some(Response::json(&self.content(&request).await)),
             PageRequest::Image => self.preview.as_ref()?.read_image(&self.reader),
         }
     }
@@ -92,11 +95,25 @@ impl LiveReport {
         let fingerprint =
             |reader: &BatchReader| (reader.view.state, reader.is_detached(), reader.history().last_event_ms);
         let previous = fingerprint(&self.reader);
-        self.refresh_error = self.reader.refresh().await.err();
+        let had_error = std::mem::replace(&mut self.refresh_error, self.reader.refresh().await.err()).is_some();
         self.refreshed_at = Instant::now();
-        if self.reader.is_running() || fingerprint(&self.reader) != previous {
+        // After an error, the content may lack output or tiles.
+        if self.reader.is_running() || had_error || fingerprint(&self.reader) != previous {
             self.version += 1;
         }
+    }
+
+    /// Loads the output that the failures show, and that of the task with this id.
+    async fn load_outputs(&mut self, task_id: Option<&str>) {
+        let was_detached = self.reader.is_detached();
+        let load = self.reader.load_outputs(|history| {
+            let task_outputs = task_id.map(|id| titan_report::task_outputs(history, id)).unwrap_or_default();
+            [task_outputs, titan_report::failure_outputs(history)].concat()
+        });
+        if let Err(error) = load.await {
+            self.refresh_error = Some(error);
+        }
+        self.version += u64::from(was_detached != self.reader.is_detached());
     }
 
     fn status(&self) -> Value {
@@ -105,11 +122,19 @@ impl LiveReport {
     }
 
     /// Renders the requested tasks, and the rest of the page unless it already shows the same moment.
-    fn content(&mut self, request: &ContentRequest) -> Value {
-        let mut content = self.status();
+    async fn content(&mut self, request: &ContentRequest) -> Value {
+        self.load_outputs(request.task_id.as_deref()).await;
         let is_outdated = request.shown_version != Some(self.version);
-        if is_outdated && let Some(preview) = &mut self.preview {
-            content["image"] = preview.update(&self.reader).map(|version| format!("image?{version}")).into();
+        let mut preview = self.preview.as_mut().filter(|_| is_outdated);
+        if let Some(preview) = &mut preview
+            && let Err(error) = preview.draw_remote_results(&mut self.reader).await
+        {
+            self.refresh_error = Some(error);
+        }
+        let image_version = preview.map(|preview| preview.update(&self.reader));
+        let mut content = self.status();
+        if let Some(image_version) = image_version {
+            content["image"] = image_version.map(|version| format!("image?{version}")).into();
         }
         // Each tile is drawn once however often the page asks, so the preview does not count toward the wait.
         let started_at = Instant::now();

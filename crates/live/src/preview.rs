@@ -2,14 +2,14 @@
 
 use std::collections::HashSet;
 use std::fs;
-use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, UNIX_EPOCH};
 
 use kernels::raster::Size;
-use kernels::{OutputFactory, PreviewPatch, ResultSink};
+use kernels::{PreviewPatch, ResultSink};
+use titan_config::Error;
 use titan_engine::image_format::encode_png;
-use titan_engine::tasks::spec::plan_kernel_run;
+use titan_engine::sinks::preview::preview_sink;
 use titan_lifecycle::BatchReader;
 use titan_manager::TaskLifecycle;
 use titan_proto::id::{AttemptId, JobId, TaskId};
@@ -42,20 +42,11 @@ pub(super) struct RenderPreview {
     output_file: Option<(PathBuf, &'static str)>,
 }
 
-/// Discards the outputs of a sink that is only used for its preview.
-struct NoOutputs;
-
-impl OutputFactory for NoOutputs {
-    fn create(&mut self, _output: &str, _file_name: Option<&str>) -> io::Result<Box<dyn Write + Send>> {
-        Ok(Box::new(io::sink()))
-    }
-}
-
 impl RenderPreview {
     /// Returns `None` unless the batch is one run of a kernel.
     pub(super) fn new(batch: &Batch) -> Option<Self> {
         let RunSpec::Kernel(run) = &batch.jobs.first()?.run else { return None };
-        let sink = plan_kernel_run(run).ok()?.create_sink(Box::new(NoOutputs)).ok()?;
+        let sink = preview_sink(batch)?;
         let output_file = run.outputs.values().find_map(|target| {
             let OutputTarget::File(path) = target else { return None };
             Some((batch.working_dir.join(path), content_type(path)?))
@@ -73,11 +64,30 @@ impl RenderPreview {
         self.canvas.as_ref().map(|_| self.drawn_tasks.len().to_string())
     }
 
-    fn draw_new_results(&mut self, reader: &BatchReader, batch_dir: &Path) {
+    /// Draws the new tiles that are on the hosts of a detached batch, which downscale them.
+    pub(super) async fn draw_remote_results(&mut self, reader: &mut BatchReader) -> Result<(), Error> {
+        if !reader.is_detached() {
+            return Ok(());
+        }
+        let tasks: Vec<_> = self.new_results(reader).into_iter().map(|(task, attempt)| (task.index, attempt)).collect();
+        for (index, patch) in reader.load_previews(&tasks, MAX_SIZE).await? {
+            if let Some(patch) = patch {
+                self.draw(&patch);
+            }
+            self.drawn_tasks.insert(TaskId { job: JobId(0), index });
+        }
+        Ok(())
+    }
+
+    /// Returns the completed tasks that have not been drawn, each with its attempt.
+    fn new_results(&self, reader: &BatchReader) -> Vec<(TaskId, AttemptId)> {
         let completed_tasks = reader.history().tasks().filter(|task| task.state == TaskLifecycle::Completed);
         let new_tasks = completed_tasks.filter(|task| !self.drawn_tasks.contains(&task.task));
-        let new_results: Vec<(TaskId, AttemptId)> =
-            new_tasks.filter_map(|task| Some((task.task, task.attempt?.id?))).collect();
+        new_tasks.filter_map(|task| Some((task.task, task.attempt?.id?))).collect()
+    }
+
+    fn draw_new_results(&mut self, reader: &BatchReader, batch_dir: &Path) {
+        let new_results = self.new_results(reader);
         let spool = batch_spool(batch_dir);
         if new_results.is_empty() || spool.load(new_results.iter().copied()).is_err() {
             return;
@@ -94,7 +104,11 @@ impl RenderPreview {
 
     fn draw(&mut self, PreviewPatch { preview_size: (width, height), offset, size, rgb }: &PreviewPatch) {
         let new_canvas = || (Size::new(*width, *height), vec![BACKGROUND; (3 * width * height) as usize]);
-        let (_, pixels) = self.canvas.get_or_insert_with(new_canvas);
+        let (canvas_size, pixels) = self.canvas.get_or_insert_with(new_canvas);
+        // A patch from a host may be for another size.
+        if *canvas_size != Size::new(*width, *height) {
+            return;
+        }
         for (y, row) in (offset.1..).zip(rgb.chunks(3 * size.0.max(1) as usize)) {
             pixels[(3 * (y * width + offset.0)) as usize..][..row.len()].copy_from_slice(row);
         }

@@ -67,17 +67,22 @@ pub(super) struct BatchAnalysis<'a> {
     pub(super) critical_path: Vec<CriticalPathStep<'a>>,
 }
 
+/// Returns the failure groups in the order of [`BatchAnalysis::failure_groups`].
+pub(super) fn sorted_failure_groups(history: &BatchHistory) -> Vec<FailureGroup> {
+    let mut groups = history.failure_groups().as_slice().to_vec();
+    groups.sort_by_key(|group| (group.is_cancelled(), std::cmp::Reverse(group.tasks.len())));
+    groups
+}
+
 impl<'a> BatchAnalysis<'a> {
     pub(super) fn new(history: &'a BatchHistory) -> Self {
         let attempts = history.started_attempts();
         let (host_usage, attempt_lanes) = compute_host_usage_and_lanes(history, &attempts);
-        let mut failure_groups = history.failure_groups().as_slice().to_vec();
-        failure_groups.sort_by_key(|group| (group.is_cancelled(), std::cmp::Reverse(group.tasks.len())));
         Self {
             host_usage,
             attempt_lanes,
             job_stats: compute_job_stats(history, &attempts),
-            failure_groups,
+            failure_groups: sorted_failure_groups(history),
             // Only a batch with several jobs has dependencies.
             critical_path: if history.jobs.len() > 1 { find_critical_path(history, &attempts) } else { Vec::new() },
             attempts,

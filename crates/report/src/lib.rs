@@ -42,7 +42,7 @@ use titan_spec::output_check::check_target;
 use titan_store::dir::BatchDir;
 use titan_store::end_marker::BatchLifecycle;
 use titan_store::history::query::TaskQuery;
-use titan_store::history::{AttemptRecord, BatchHistory, HistoryReader};
+use titan_store::history::{AttemptRecord, BatchHistory, HistoryReader, OutputExtent};
 use titan_store::progress::BatchProgress;
 use titan_store::specification::reject_legacy;
 use titan_store::spool::for_each_output_record;
@@ -53,6 +53,8 @@ use titan_system::now_ms;
 use analysis::BatchAnalysis;
 use metrics::MetricsFile;
 pub use page::{Fragment, STYLESHEET, TIMELINE_SCRIPT};
+pub use tables::failure_outputs;
+pub use task_table::task_outputs;
 
 /// Maximum time to wait for a stalled reader when the final report is written to a pipe.
 const PIPE_WRITE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -117,22 +119,25 @@ impl ReportSource<'_> {
         BatchProgress { total: total.max(progress.total), scheduled, running, completed, failed, cancelled, ..progress }
     }
 
-    /// Returns up to `max_bytes` from the end of an attempt's stdout and of its stderr.
-    fn read_output_tails(&self, attempt: &AttemptRecord, max_bytes: usize) -> [Vec<u8>; 2] {
+    /// Returns the end of an attempt's stdout and of its stderr.
+    fn read_output_tails(&self, attempt: &AttemptRecord, extent: OutputExtent) -> [Vec<u8>; 2] {
+        let max_bytes = extent.max_bytes();
         let mut tails = [Vec::new(), Vec::new()];
-        let trim = |tail: &mut Vec<u8>| drop(tail.drain(..tail.len().saturating_sub(max_bytes)));
+        let trim = |tail: &mut Vec<u8>, max_bytes| drop(tail.drain(..tail.len().saturating_sub(max_bytes)));
         if let Some(output) = self.history.open_output(attempt, &self.result_dirs) {
             // After a read error, show what has been read.
             let _ = for_each_output_record(output, |channel, bytes| {
-                let tail = &mut tails[usize::from(channel == CaptureChannel::Stderr)];
-                tail.extend_from_slice(bytes);
-                if tail.len() > 2 * max_bytes {
-                    trim(tail);
+                let index = usize::from(channel == CaptureChannel::Stderr);
+                tails[index].extend_from_slice(bytes);
+                if tails[index].len() / 2 > max_bytes[index] {
+                    trim(&mut tails[index], max_bytes[index]);
                 }
                 Ok(true)
             });
         }
-        tails.iter_mut().for_each(trim);
+        for (tail, max_bytes) in tails.iter_mut().zip(max_bytes) {
+            trim(tail, max_bytes);
+        }
         tails
     }
 }

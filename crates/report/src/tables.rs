@@ -7,10 +7,10 @@ use titan_manager::HostId;
 use titan_proto::id::TaskId;
 use titan_proto::terminal::last_visible_lines;
 use titan_store::failures::FailureGroup;
-use titan_store::history::{AttemptStatus, BatchHistory};
+use titan_store::history::{AttemptRecord, AttemptStatus, BatchHistory, OutputExtent};
 
 use super::ReportSource;
-use super::analysis::{HostUsage, JobStats, duration_from_ms};
+use super::analysis::{HostUsage, JobStats, duration_from_ms, sorted_failure_groups};
 use super::commands::rerun_command;
 use super::critical_path::CriticalPathStep;
 
@@ -21,8 +21,8 @@ const MAX_TASKS_PER_GROUP: usize = 20;
 const MAX_STDERR_CANDIDATES: usize = 3;
 /// Maximum number of lines shown from a failed task's stderr.
 const MAX_STDERR_LINES: usize = 8;
-/// Number of bytes at the end of stderr from which the shown lines are taken.
-const MAX_STDERR_BYTES: usize = 4_000;
+/// The end of stderr, from which the shown lines are taken.
+const STDERR_TAIL: OutputExtent = OutputExtent::Tails { stdout_bytes: 0, stderr_bytes: 4_000 };
 /// Number of bins over which a histogram spreads the durations.
 const BIN_COUNT: usize = 31;
 const JOB_COLUMNS: &[&str] =
@@ -46,12 +46,22 @@ pub(super) fn failures_section(source: &ReportSource<'_>, groups: &[FailureGroup
     } }
 }
 
+/// Returns the output that a page reads for its failures, which is all that it reads apart from a task's details.
+pub fn failure_outputs(history: &BatchHistory) -> Vec<(&AttemptRecord, OutputExtent)> {
+    let groups = sorted_failure_groups(history).into_iter().take(MAX_FAILURE_GROUPS);
+    groups.flat_map(|group| stderr_candidates(history, &group)).map(|attempt| (attempt, STDERR_TAIL)).collect()
+}
+
+fn stderr_candidates<'h>(history: &'h BatchHistory, group: &FailureGroup) -> Vec<&'h AttemptRecord> {
+    group.first_tasks(MAX_STDERR_CANDIDATES).into_iter().filter_map(|task| history.task(task).attempt).collect()
+}
+
 fn failure_group(source: &ReportSource<'_>, group: &FailureGroup) -> Markup {
     let history = source.history;
     let tasks: Vec<_> = group.first_tasks(MAX_TASKS_PER_GROUP).into_iter().map(|task| history.task(task)).collect();
     let host_names: Vec<&str> = group.hosts.iter().map(|host| history.host_name(*host)).collect();
-    let stderr_tail = tasks.iter().take(MAX_STDERR_CANDIDATES).find_map(|task| {
-        let [_, stderr] = source.read_output_tails(task.attempt?, MAX_STDERR_BYTES);
+    let stderr_tail = stderr_candidates(history, group).into_iter().find_map(|attempt| {
+        let [_, stderr] = source.read_output_tails(attempt, STDERR_TAIL);
         Some(last_visible_lines(&stderr, MAX_STDERR_LINES, "\n")).filter(|text| !text.is_empty())
     });
     let is_single = group.tasks.len() == 1;

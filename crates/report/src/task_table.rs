@@ -7,7 +7,7 @@ use titan_manager::TaskLifecycle;
 use titan_proto::id::TaskId;
 use titan_proto::terminal::visible_text;
 use titan_store::history::query::{TaskOrder, TaskQuery};
-use titan_store::history::{AttemptRecord, BatchHistory, TaskView};
+use titan_store::history::{AttemptRecord, BatchHistory, OutputExtent, TaskView};
 
 use super::commands::task_command;
 use super::tables::format_duration;
@@ -20,6 +20,8 @@ const LIVE_PAGE_ROWS: usize = 100;
 const MAX_CELL_CHARS: usize = 200;
 /// Number of bytes that the details show from the end of each stream.
 const MAX_SHOWN_OUTPUT_BYTES: usize = 64 << 10;
+const SHOWN_TAILS: OutputExtent =
+    OutputExtent::Tails { stdout_bytes: MAX_SHOWN_OUTPUT_BYTES, stderr_bytes: MAX_SHOWN_OUTPUT_BYTES };
 /// Number of a task's latest attempts that its details show.
 const MAX_SHOWN_ATTEMPTS: usize = 5;
 
@@ -91,6 +93,13 @@ fn table(history: &BatchHistory, tasks: &[TaskId], kind: PageKind) -> Markup {
     } } }
 }
 
+/// Returns the output that [`ReportSource::task_fragment`] reads for the task with this id.
+pub fn task_outputs<'h>(history: &'h BatchHistory, id: &str) -> Vec<(&'h AttemptRecord, OutputExtent)> {
+    let Ok(tasks) = history.select(id) else { return Vec::new() };
+    let attempts = history.task(tasks[0]).attempts().into_iter().filter(|attempt| attempt.has_started());
+    attempts.rev().take(MAX_SHOWN_ATTEMPTS).map(|attempt| (attempt, SHOWN_TAILS)).collect()
+}
+
 /// Renders a task's values, command and output.
 pub(super) fn task_details(source: &ReportSource<'_>, task: &TaskView<'_>) -> Markup {
     let attempts: Vec<&AttemptRecord> = task.attempts().into_iter().filter(|attempt| attempt.has_started()).collect();
@@ -106,7 +115,7 @@ pub(super) fn task_details(source: &ReportSource<'_>, task: &TaskView<'_>) -> Ma
                 (attempt.status.describe()) ", " (format_duration(attempt.duration_ms()))
                 @if let Some(reason) = &attempt.reason { " (" (printable(reason)) ")" }
             }
-            @let tails = source.read_output_tails(attempt, MAX_SHOWN_OUTPUT_BYTES);
+            @let tails = source.read_output_tails(attempt, SHOWN_TAILS);
             @for (name, tail) in ["stdout", "stderr"].into_iter().zip(&tails).filter(|(_, tail)| !tail.is_empty()) {
                 p.note { @if tail.len() >= MAX_SHOWN_OUTPUT_BYTES { "end of " } (name) }
                 pre class=(name) { (printable_lines(&visible_text(tail))) }

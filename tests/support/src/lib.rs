@@ -14,6 +14,7 @@
 //! - [`program`]: builds and locates the executables under test.
 //! - [`budget`]: limits how many heavy tests run at once.
 //! - [`browser`], [`explore_page`]: drive Chromium and the web page of `titan explore`.
+//! - [`live_server`]: sends requests to `titan report --serve`.
 //! - [`project_fixtures`]: input files for tests that upload a whole project to the hosts.
 //! - [`local_comparison`]: compares remote results with a local run.
 //! - [`transcript`]: runs the commands of the manual, and checks their output.
@@ -29,6 +30,7 @@ pub mod explore_page;
 mod failure_report;
 pub mod fault_case;
 pub mod kubernetes_cluster;
+pub mod live_server;
 pub mod local_comparison;
 pub mod podman;
 pub mod program;

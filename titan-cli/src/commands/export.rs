@@ -2,6 +2,7 @@
 
 use clap::Args;
 use titan_engine::runtime::block_on;
+use titan_lifecycle::FileLists;
 use titan_listing::csv::FormulaHandling;
 use titan_listing::export::{CsvTable, JsonLines};
 use titan_listing::{RowFormat, write_rows};
@@ -36,7 +37,7 @@ pub(super) fn run(args: &ExportArgs) -> Result<u8, CliError> {
     let handle = frontend::find_batch(&args.storage, args.batch.as_deref())?;
     let formulas = if args.raw { FormulaHandling::Keep } else { FormulaHandling::Neutralize };
     block_on(async {
-        let reader = handle.read().await?;
+        let reader = handle.read(FileLists::Included).await?;
         let history = reader.history();
         let format: &dyn RowFormat = if args.json { &JsonLines(history) } else { &CsvTable::new(history, formulas) };
         let tasks = TaskQuery::default().run(history);

@@ -6,7 +6,7 @@ use std::time::Duration;
 use clap::Args;
 use titan_config::text::printable;
 use titan_engine::runtime::block_on;
-use titan_lifecycle::BatchHandle;
+use titan_lifecycle::{BatchHandle, FileLists};
 use titan_live::LiveReport;
 use titan_report::PageKind;
 
@@ -48,8 +48,11 @@ pub(super) fn run(args: &ReportArgs) -> Result<u8, CliError> {
     if args.serve {
         return block_on(serve(&handle, !args.no_open));
     }
-    let html =
-        block_on(async { handle.read().await.map(|reader| reader.report_source().render_page(PageKind::File)) })?;
+    let html = block_on(async {
+        let mut reader = handle.read(FileLists::Omitted).await?;
+        reader.load_outputs(titan_report::failure_outputs).await?;
+        Ok::<_, CliError>(reader.report_source().render_page(PageKind::File))
+    })?;
     let batch = handle.stored;
     if args.output.as_ref().is_some_and(|output| output.as_os_str() == "-") {
         return stdio::print(html);
@@ -64,7 +67,7 @@ pub(super) fn run(args: &ReportArgs) -> Result<u8, CliError> {
 async fn serve(handle: &BatchHandle, should_open_browser: bool) -> Result<u8, CliError> {
     let mut signals = SignalListener::install()?;
     let serve_forever = async {
-        let mut live_report = LiveReport::start(handle.read().await?)?;
+        let mut live_report = LiveReport::start(handle.read(FileLists::Omitted).await?)?;
         explore::announce_page(&live_report.server, should_open_browser)?;
         stdio::print_stderr(&format!("titan: serving batch {}; press Ctrl-C to exit", handle.stored.id));
         match live_report.serve().await {}

@@ -5,6 +5,7 @@ use clap::builder::{PossibleValuesParser, TypedValueParser};
 use titan_config::suggest::closest_match;
 use titan_config::text::{printable, shorten};
 use titan_engine::runtime::block_on;
+use titan_lifecycle::FileLists;
 use titan_listing::export::JsonLines;
 use titan_listing::table::TextTable;
 use titan_listing::{RowFormat, write_rows};
@@ -65,7 +66,7 @@ fn order_parser() -> impl TypedValueParser<Value = TaskOrder> {
 pub(super) fn run(args: &TasksArgs) -> Result<u8, CliError> {
     let handle = frontend::find_batch(&args.storage, args.batch.as_deref())?;
     block_on(async {
-        let reader = handle.read().await?;
+        let reader = handle.read(if args.json { FileLists::Included } else { FileLists::Omitted }).await?;
         let history = reader.history();
         let tasks = build_query(args, history)?.run(history);
         if tasks.is_empty() && !args.json {

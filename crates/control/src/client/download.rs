@@ -31,6 +31,7 @@ use super::BatchClient;
 use super::replicas::{FollowEvent, ReplicaGroup, ReplicaGroupError};
 use crate::protocol::FollowStart;
 use crate::record::{RecordHeader, finished_attempt, referenced_result};
+use crate::selection::{LogSelection, ResultPart};
 
 /// Capacity of the channel between the connection and the spool writer.
 pub(super) const MAX_QUEUED_EVENTS: usize = 32;
@@ -123,7 +124,7 @@ impl BatchClient {
         loop {
             let (sender, follow_events) = mpsc::channel(MAX_QUEUED_EVENTS);
             let follow_started_at = Instant::now();
-            let follow_log = replicas.follow(assembler.follow_start(), sender);
+            let follow_log = replicas.follow(assembler.follow_start(), assembler.selection.clone(), sender);
             let (follow_result, ()) = tokio::try_join!(
                 async { Ok(follow_log.await) },
                 self.store_events(follow_events, &mut assembler, download_events)
@@ -161,6 +162,10 @@ impl BatchClient {
                 FollowEvent::Record(header, body) => assembler
                     .add_record(header, &body)?
                     .map(|(entries, cursor)| DownloadEvent::Entries { entries, cursor }),
+                FollowEvent::Skipped(count) => {
+                    assembler.skip_records(count);
+                    None
+                }
                 FollowEvent::NoQuorum { reason } => {
                     let reason = format!("{reason}; {}", self.recovery_hint());
                     Some(DownloadEvent::Notification(Notification::Blocked { reason }))
@@ -207,6 +212,8 @@ pub(super) struct ResultAssembler {
     /// The length of each partial result that an interrupted download has left, until its attempt finishes.
     stored_result_bytes: BTreeMap<AttemptId, u64>,
     spool: Spool,
+    /// What is read of the log. By default, that is everything.
+    pub(super) selection: LogSelection,
     /// The log position of the next record.
     pub(super) next_position: u64,
 }
@@ -230,6 +237,7 @@ impl ResultAssembler {
             has_live_output: false,
             stored_result_bytes: BTreeMap::new(),
             spool: spool.clone(),
+            selection: LogSelection::EVERYTHING,
             next_position,
         }
     }
@@ -256,7 +264,11 @@ impl ResultAssembler {
             _ => None,
         };
         let is_resumed = self.stored_result_bytes.contains_key(&attempt);
-        match expected_summary.filter(|_| (is_new || is_resumed) && self.writer.received_bytes(attempt) > 0) {
+        // The checksum covers the whole result.
+        let is_partly_selected =
+            referenced_result(entry).is_some_and(|(task, _)| self.selection.part_of(task.job) != ResultPart::Whole);
+        let can_verify = (is_new || is_resumed) && !is_partly_selected && self.writer.received_bytes(attempt) > 0;
+        match expected_summary.filter(|_| can_verify) {
             Some(summary) if !self.writer.finish(attempt, summary)? => {
                 self.spool.discard(attempt);
                 return Err(io::Error::other(match is_resumed {
@@ -282,6 +294,10 @@ impl ResultAssembler {
         self.unfinished_result_positions.remove(&attempt);
         self.stored_result_bytes.remove(&attempt);
         self.writer.abandon(attempt);
+    }
+
+    pub(super) fn skip_records(&mut self, count: u64) {
+        self.next_position = self.next_position.saturating_add(count);
     }
 
     /// Processes the next record. A chunk of a result is written to the spool, and yields `None`. For a record with

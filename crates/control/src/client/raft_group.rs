@@ -2,6 +2,8 @@
 
 mod download_meter;
 mod log_stream;
+mod older_daemons;
+mod result_stream;
 
 use std::collections::BTreeMap;
 use std::io;
@@ -24,14 +26,18 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::replicas::{
-    FollowEvent, InitialBatchState, ReplicaDiagnostics, ReplicaGroup, ReplicaGroupError, explain_stall,
+    FollowEvent, InitialBatchState, QueryOutcome, ReplicaDiagnostics, ReplicaGroup, ReplicaGroupError, ResultHandler,
+    explain_stall,
 };
 use super::wait::ResponseWaiter;
 use crate::connection::{BATCH_ALIAS_PREFIX, CallError, DaemonConnection, DaemonConnector, daemon_name};
 use crate::membership::Membership;
 use crate::protocol::{DaemonCall, DaemonReply, FollowStart, ReplicaStatus, RequestOutcome};
+use crate::result_query::ResultQuery;
+use crate::selection::LogSelection;
 use crate::transfer::UploadEntry;
 use crate::wire;
+use older_daemons::OlderDaemons;
 
 /// How long to wait for the remaining replicas once the leader has responded.
 const GRACE_PERIOD_AFTER_LEADER_REPLY: Duration = Duration::from_millis(250);
@@ -53,6 +59,7 @@ pub(super) struct RaftGroup {
     /// [`Self::poll_replicas`] that spawned it, because that call does not wait for slow logins.
     restart_tasks: Mutex<BTreeMap<String, JoinSet<()>>>,
     restart_pacer: Arc<ConnectionPacer>,
+    older_daemons: OlderDaemons,
 }
 
 /// The responses from polling all replicas for their status.
@@ -79,6 +86,7 @@ impl RaftGroup {
             connector,
             restart_tasks: Mutex::default(),
             restart_pacer: Arc::new(ConnectionPacer::for_launches()),
+            older_daemons: OlderDaemons::default(),
         })
     }
 
@@ -325,12 +333,22 @@ impl ReplicaGroup for RaftGroup {
     fn follow(
         &self,
         start: FollowStart,
+        selection: LogSelection,
         events: mpsc::Sender<FollowEvent>,
     ) -> BoxFuture<'_, Result<(), ReplicaGroupError>> {
         Box::pin(async move {
             self.restart_daemons();
-            self.stream_log(start, &events).await
+            self.stream_log(start, selection, &events).await
         })
+    }
+
+    fn read_results<'a>(
+        &'a self,
+        record_count: u64,
+        query: ResultQuery,
+        on_message: ResultHandler<'a>,
+    ) -> BoxFuture<'a, Result<QueryOutcome, ReplicaGroupError>> {
+        Box::pin(self.stream_results(record_count, query, on_message))
     }
 
     fn initial_state(&self) -> BoxFuture<'_, Result<InitialBatchState, ReplicaGroupError>> {

@@ -17,6 +17,8 @@ use super::wait::ResponseWaiter;
 use crate::connection::CallError;
 use crate::protocol::FollowStart;
 use crate::record::RecordHeader;
+use crate::result_query::{ResultMessage, ResultQuery};
+use crate::selection::LogSelection;
 use crate::transfer::UploadEntry;
 
 /// The manager replicas of one batch. They share a replicated log, and their leader runs the manager.
@@ -33,13 +35,24 @@ pub(super) trait ReplicaGroup: Send + Sync {
         waiter: &'a ResponseWaiter<'_>,
     ) -> BoxFuture<'a, Result<BatchResponse, ReplicaGroupError>>;
 
-    /// Restarts any daemons that are down, and streams the log from `start` to `events`. Returns `Ok` when the
-    /// caller should call again to switch to another replica.
+    /// Restarts any daemons that are down, and streams at least `selection` of the log from `start` to `events`.
+    /// Returns `Ok` when the caller should call again to switch to another replica.
     fn follow(
         &self,
         start: FollowStart,
+        selection: LogSelection,
         events: mpsc::Sender<FollowEvent>,
     ) -> BoxFuture<'_, Result<(), ReplicaGroupError>>;
+
+    /// Passes the answer to `query`, which covers at least `record_count` records of the log, to `on_message`.
+    fn read_results<'a>(
+        &'a self,
+        _record_count: u64,
+        _query: ResultQuery,
+        _on_message: ResultHandler<'a>,
+    ) -> BoxFuture<'a, Result<QueryOutcome, ReplicaGroupError>> {
+        Box::pin(async { Ok(QueryOutcome::Unsupported) })
+    }
 
     /// Returns the state of the batch at the time when it was detached.
     fn initial_state(&self) -> BoxFuture<'_, Result<InitialBatchState, ReplicaGroupError>>;
@@ -59,10 +72,24 @@ pub(super) trait ReplicaGroup: Send + Sync {
 /// The name of a replica's host, paired with its diagnostic log or the error that prevented fetching the log.
 pub type ReplicaDiagnostics = (String, Result<Vec<u8>, ReplicaGroupError>);
 
+pub(super) type ResultHandler<'a> = &'a mut (dyn FnMut(ResultMessage) -> io::Result<()> + Send);
+
+/// How [`ReplicaGroup::read_results`] has ended.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum QueryOutcome {
+    Answered,
+    /// The caller should ask again for what is missing.
+    Interrupted,
+    /// The daemon is of Titan 0.5.0 or earlier.
+    Unsupported,
+}
+
 /// An event in the stream from [`ReplicaGroup::follow`].
 pub(super) enum FollowEvent {
     /// The header and body of the next record in the log.
     Record(RecordHeader, Bytes),
+    /// Stands for this many records with chunks of results that were not selected.
+    Skipped(u64),
     /// All records that the replica knows to be committed have been sent.
     UpToDate,
     Notification(Notification),

@@ -1,5 +1,10 @@
 //! Creates a temporary local copy of a detached batch, for commands that read its log and output without changing the
 //! batch directory.
+//!
+//! The copy holds what its [`LogSelection`] names. Most commands select no results, and then add the few that they show
+//! ([`results`]).
+
+mod results;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -23,8 +28,10 @@ use super::BatchClient;
 use super::download::{MAX_QUEUED_EVENTS, ResultAssembler};
 use super::replicas::{FollowEvent, ReplicaGroup, ReplicaGroupError};
 use crate::record::{RecordHeader, referenced_result};
+use crate::selection::LogSelection;
+use results::LoadedResults;
 
-/// A temporary batch directory with the contents that a download would produce. It is removed on drop.
+/// A temporary batch directory with the selected contents of a detached batch. It is removed on drop.
 #[derive(Debug)]
 pub struct DetachedBatchSnapshot {
     pub path: PathBuf,
@@ -45,12 +52,14 @@ pub struct SnapshotUpdater {
     replicas: Arc<dyn ReplicaGroup>,
     /// `None` if the local journal is complete.
     log_copy: Option<LogCopy>,
-    /// Declared last, because dropping `log_copy` still writes to the directory.
+    results: LoadedResults,
+    /// Declared last, because dropping a [`LogCopy`] still writes to the directory.
     pub snapshot: DetachedBatchSnapshot,
 }
 
 /// Copies the records of the replicated log that the local journal is missing into a snapshot.
 struct LogCopy {
+    dir: PathBuf,
     spool: Spool,
     journal: BatchJournal,
     overlap: JournalOverlap,
@@ -59,14 +68,16 @@ struct LogCopy {
     first_unapplied_position: u64,
     /// The last attempt of each failed task, whose result a retry would replace.
     failed_attempts: BTreeMap<TaskId, AttemptId>,
+    /// Whether a daemon has left out a part of a result.
+    has_skipped_results: bool,
 }
 
 impl BatchClient {
     /// Takes a snapshot of a detached batch. Returns `None` if the batch is not detached, in which case its own
     /// directory is up to date.
-    pub async fn snapshot(&self) -> Result<Option<SnapshotUpdater>, Error> {
+    pub async fn snapshot(&self, selection: LogSelection) -> Result<Option<SnapshotUpdater>, Error> {
         let Some(detach_record) = DetachRecord::read(&self.batch.path) else { return Ok(None) };
-        self.unless_downloaded(self.take_snapshot(detach_record).await)
+        self.unless_downloaded(self.take_snapshot(detach_record, selection).await)
     }
 
     /// Returns `None` instead of an error if a concurrent download has finished and removed the batch from its hosts.
@@ -77,13 +88,19 @@ impl BatchClient {
         }
     }
 
-    async fn take_snapshot(&self, detach_record: DetachRecord) -> Result<SnapshotUpdater, Error> {
+    async fn take_snapshot(
+        &self,
+        detach_record: DetachRecord,
+        selection: LogSelection,
+    ) -> Result<SnapshotUpdater, Error> {
         let replicas = self.replica_group(&detach_record)?;
         let progress = self.with_slow_response_notice(replicas.status()).await.map_err(|error| query_error(&error))?;
         let snapshot = DetachedBatchSnapshot { path: self.batch.path.join(format!("snapshot-{}", std::process::id())) };
-        let log_copy = LogCopy::start(&self.batch.path, &snapshot.path)?;
+        let log_copy = LogCopy::start(&self.batch.path, &snapshot.path, selection)?;
+        let results = LoadedResults::new(&snapshot.path);
         let view = BatchView::from_remote(&self.batch, &detach_record, progress);
-        let mut updater = SnapshotUpdater { view, client: self.clone(), detach_record, replicas, log_copy, snapshot };
+        let mut updater =
+            SnapshotUpdater { view, client: self.clone(), detach_record, replicas, log_copy, results, snapshot };
         updater.copy_new_records().await?;
         Ok(updater)
     }
@@ -108,32 +125,13 @@ impl SnapshotUpdater {
     async fn copy_new_records(&mut self) -> Result<(), Error> {
         self.view.progress.write(&self.snapshot.path)?;
         let Some(log_copy) = &mut self.log_copy else { return Ok(()) };
-        loop {
-            let (sender, mut events) = mpsc::channel(MAX_QUEUED_EVENTS);
-            let follow_log = self.replicas.follow(log_copy.assembler.follow_start(), sender);
-            let store_records = async {
-                while let Some(event) = events.recv().await {
-                    match event {
-                        FollowEvent::Record(header, body) => log_copy.add_record(header, &body)?,
-                        FollowEvent::UpToDate => return Ok(true),
-                        FollowEvent::NoQuorum { .. } | FollowEvent::Notification(_) | FollowEvent::Status(_) => {}
-                    }
-                }
-                Ok::<_, Error>(false)
-            };
-            tokio::select! {
-                is_up_to_date = store_records => if is_up_to_date? { break },
-                Err(error) = follow_log => return Err(query_error(&error)),
-            }
-        }
-        log_copy.assembler.flush();
-        Ok(log_copy.journal.sync()?)
+        log_copy.catch_up(&*self.replicas).await
     }
 }
 
 impl LogCopy {
     /// Copies the local journal into the snapshot. Returns `None` if that journal is complete.
-    fn start(batch_dir: &Path, snapshot_dir: &Path) -> Result<Option<Self>, Error> {
+    fn start(batch_dir: &Path, snapshot_dir: &Path, selection: LogSelection) -> Result<Option<Self>, Error> {
         let spool = batch_spool(snapshot_dir);
         spool.create_dir()?;
         spool.enable_output_retention();
@@ -152,16 +150,49 @@ impl LogCopy {
         // `download_positions` is the download cursor. Its first element is the log position from which to read, and
         // its second is the position of the first record whose entries have not been applied.
         recovered.download_positions.0 = overlap.start_position();
-        let assembler = ResultAssembler::new(&spool, &recovered);
+        let mut assembler = ResultAssembler::new(&spool, &recovered);
+        assembler.selection = selection;
         let first_unapplied_position = recovered.download_positions.1;
         Ok(Some(Self {
+            dir: snapshot_dir.to_owned(),
             spool,
             journal,
             overlap,
             assembler,
             first_unapplied_position,
             failed_attempts: BTreeMap::new(),
+            has_skipped_results: false,
         }))
+    }
+
+    /// Copies the records that have been committed since the last call.
+    async fn catch_up(&mut self, replicas: &dyn ReplicaGroup) -> Result<(), Error> {
+        loop {
+            let (sender, mut events) = mpsc::channel(MAX_QUEUED_EVENTS);
+            let follow_log = replicas.follow(self.assembler.follow_start(), self.assembler.selection.clone(), sender);
+            let store_records = async {
+                while let Some(event) = events.recv().await {
+                    match event {
+                        FollowEvent::Record(header, body) => self.add_record(header, &body)?,
+                        FollowEvent::Skipped(count) => {
+                            self.assembler.skip_records(count);
+                            self.has_skipped_results = true;
+                        }
+                        FollowEvent::UpToDate => return Ok(true),
+                        FollowEvent::NoQuorum { .. } | FollowEvent::Notification(_) | FollowEvent::Status(_) => {}
+                    }
+                }
+                Ok::<_, Error>(false)
+            };
+            // The stream drops its sender when it fails, so its error must be seen first.
+            tokio::select! {
+                biased;
+                Err(error) = follow_log => return Err(query_error(&error)),
+                is_up_to_date = store_records => if is_up_to_date? { break },
+            }
+        }
+        self.assembler.flush();
+        Ok(self.journal.sync()?)
     }
 
     fn add_record(&mut self, header: RecordHeader, body: &[u8]) -> io::Result<()> {

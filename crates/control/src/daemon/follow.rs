@@ -1,22 +1,23 @@
 //! Streams the committed log, the leader's notifications and the replica's status to a downloading client.
+//!
+//! The client acknowledges nothing, so the stream never waits for a round trip.
 
-use std::collections::BTreeMap;
 use std::io;
 use std::time::Duration;
 
-use bytes::Bytes;
 use titan_platform::sync::lock;
-use titan_proto::id::AttemptId;
-use titan_raft::{BoxedStream, Raft, StoredRecord};
+use titan_raft::{BoxedStream, LogRecord, Raft, StoredRecord};
 use tokio::io::{AsyncReadExt, AsyncWrite, split};
 use tokio::sync::Mutex;
 use tokio::sync::broadcast::error::RecvError;
 use tokio::time::sleep;
 
 use super::Daemon;
+use super::log_filter::LogFilter;
+use super::logged_results::LoggedResults;
 use super::server::{Caller, replica_status};
-use crate::protocol::FollowMessage;
-use crate::record::RecordHeader;
+use crate::protocol::{FollowMessage, FollowStart};
+use crate::selection::LogSelection;
 use crate::wire;
 
 const MAX_READ_BYTES: usize = 1 << 20;
@@ -25,38 +26,48 @@ const STATUS_INTERVAL: Duration = Duration::from_secs(1);
 /// For each batch of records that is sent, the backlog is counted this many batches further.
 const COUNTED_READS_PER_READ: usize = 256;
 
+/// Whether the client knows [`FollowMessage::Backlog`].
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum BacklogReports {
+    Sent,
+    Omitted,
+}
+
 /// The bodies that a client still needs.
 struct Backlog {
-    /// The number of bytes of each result that the client already has.
-    stored_result_bytes: BTreeMap<AttemptId, u64>,
     /// The position of the first record that is not counted in `bytes`.
     end_position: u64,
     bytes: u64,
 }
 
 impl Backlog {
-    fn is_body_needed(&self, record: &StoredRecord) -> bool {
-        let is_stored = |attempt, offset: u64| {
-            self.stored_result_bytes.get(&attempt).is_some_and(|bytes| offset + record.body_len() as u64 <= *bytes)
-        };
-        record.body_len() > 0
-            && !matches!(RecordHeader::decode(&record.header), Ok(RecordHeader::ResultChunk { attempt, offset }) if is_stored(attempt, offset))
-    }
-
-    fn count(&mut self, records: &[StoredRecord]) {
+    fn count(&mut self, filter: &mut LogFilter, records: &[StoredRecord]) -> io::Result<()> {
         self.end_position += records.len() as u64;
-        let needed_records = records.iter().filter(|record| self.is_body_needed(record));
-        self.bytes += needed_records.map(|record| record.body_len() as u64).sum::<u64>();
+        for record in records {
+            filter.observe(record)?;
+            self.bytes += filter.backlog_bytes(record)?;
+        }
+        Ok(())
     }
 
     /// Counts `records`, which start at `position` and are about to be sent. If they carry results, counts on.
-    fn update(&mut self, raft: &Raft, position: u64, records: &[StoredRecord]) -> io::Result<()> {
-        self.count(records.get((self.end_position - position) as usize..).unwrap_or_default());
+    fn update(
+        &mut self,
+        raft: &Raft,
+        filter: &mut LogFilter,
+        position: u64,
+        records: &[StoredRecord],
+    ) -> io::Result<()> {
+        if position == self.end_position {
+            // A chunk that was counted before its job was known may have been left out.
+            self.bytes = 0;
+        }
+        self.count(filter, records.get((self.end_position - position) as usize..).unwrap_or_default())?;
         if self.bytes >= MAX_READ_BYTES as u64 / 2 {
             for _ in 0..COUNTED_READS_PER_READ {
                 match raft.read(self.end_position, MAX_READ_BYTES)? {
                     records if records.is_empty() => break,
-                    records => self.count(&records),
+                    records => self.count(filter, &records)?,
                 }
             }
         }
@@ -64,24 +75,21 @@ impl Backlog {
     }
 }
 
-/// Streams the log from `start_position` until the client disconnects. `stored_result_bytes` is `None` for a client
-/// that does not know [`FollowMessage::Backlog`].
+/// Streams the selected parts of the log from `start` until the client disconnects.
 pub(super) async fn stream(
     daemon: &Daemon,
-    start_position: u64,
-    stored_result_bytes: Option<BTreeMap<AttemptId, u64>>,
+    start: FollowStart,
+    selection: LogSelection,
+    backlog_reports: BacklogReports,
     stream: BoxedStream,
 ) -> io::Result<()> {
-    let backlog = stored_result_bytes.map(|stored_result_bytes| Backlog {
-        stored_result_bytes,
-        end_position: start_position,
-        bytes: 0,
-    });
+    let results = LoggedResults::new(daemon.raft()?, &daemon.result_index);
+    let filter = LogFilter::new(selection, start.stored_result_bytes, results);
     let _download_guard = daemon.active_downloads.subscribe();
     let (mut reader, writer) = split(stream);
     let writer = Mutex::new(writer);
     tokio::select! {
-        result = send_records_and_notifications(daemon, start_position, backlog, &writer) => result,
+        result = send_records_and_notifications(daemon, start.position, filter, backlog_reports, &writer) => result,
         result = send_status_periodically(daemon, &writer) => result,
         // The client sends nothing, so a completed read means that it has disconnected.
         _ = reader.read_u8() => Ok(()),
@@ -97,10 +105,16 @@ async fn send(writer: &Mutex<impl AsyncWrite + Unpin>, message: &FollowMessage) 
 async fn send_records_and_notifications(
     daemon: &Daemon,
     mut position: u64,
-    mut backlog: Option<Backlog>,
+    mut filter: LogFilter,
+    backlog_reports: BacklogReports,
     writer: &Mutex<impl AsyncWrite + Unpin>,
 ) -> io::Result<()> {
     let raft = daemon.raft()?;
+    if filter.needs_history() {
+        let (base_dir, raft) = (daemon.directory.base_dir(), raft.clone());
+        filter = daemon.run_blocking(move || filter.read_history(&base_dir, &raft).map(|()| filter)).await?;
+    }
+    let mut backlog = Backlog { end_position: position, bytes: 0 };
     let mut raft_status = raft.status();
     let mut notifications = daemon.notification_sender.subscribe();
     // Start with the latest notification about each host, which the client has missed.
@@ -130,13 +144,19 @@ async fn send_records_and_notifications(
                 forward(received).await?;
             }
         }
-        if let Some(backlog) = &mut backlog {
-            backlog.update(&raft, position, &records)?;
-            if backlog.bytes > 0 {
-                send(writer, &FollowMessage::Backlog(backlog.bytes)).await?;
-            }
+        filter.catch_up()?;
+        backlog.update(&raft, &mut filter, position, &records)?;
+        if backlog.bytes > 0 && backlog_reports == BacklogReports::Sent {
+            send(writer, &FollowMessage::Backlog(backlog.bytes)).await?;
         }
+        position += records.len() as u64;
+        let mut skipped_count = 0;
         for record in records {
+            let Some(LogRecord { header, body }) = filter.apply(&record)? else {
+                skipped_count += 1;
+                continue;
+            };
+            send_skipped(writer, std::mem::take(&mut skipped_count)).await?;
             // Forward only the notifications that are queued now, so that new ones cannot delay the record forever.
             // The queue may run empty sooner, because a receiver that has lagged skips notifications.
             for _ in 0..notifications.len() {
@@ -145,15 +165,18 @@ async fn send_records_and_notifications(
                 }
                 forward(notifications.recv().await).await?;
             }
-            let is_body_needed = backlog.as_ref().is_none_or(|backlog| backlog.is_body_needed(&record));
-            let body = if is_body_needed { record.body()? } else { Bytes::new() };
-            if let Some(backlog) = &mut backlog {
-                backlog.bytes -= body.len() as u64;
-            }
-            send(writer, &FollowMessage::Record { body, header: record.header }).await?;
-            position += 1;
+            backlog.bytes = backlog.bytes.saturating_sub(filter.backlog_bytes(&record)?);
+            send(writer, &FollowMessage::Record { header, body }).await?;
         }
+        send_skipped(writer, skipped_count).await?;
     }
+}
+
+async fn send_skipped(writer: &Mutex<impl AsyncWrite + Unpin>, count: u64) -> io::Result<()> {
+    if count > 0 {
+        send(writer, &FollowMessage::Skipped(count)).await?;
+    }
+    Ok(())
 }
 
 async fn send_status_periodically(daemon: &Daemon, writer: &Mutex<impl AsyncWrite + Unpin>) -> io::Result<()> {

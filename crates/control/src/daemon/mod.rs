@@ -10,6 +10,7 @@
 //!
 //! This module holds the daemon's state and controls its lifetime. The submodules are:
 //! - [`server`], [`follow`]: handle incoming calls.
+//! - [`log_filter`], [`result_queries`], [`logged_results`]: read the parts of the log that a client asks for.
 //! - [`upload`], [`missed_uploads`], [`uploaded_hashes`]: receive a client's files, and replicate them.
 //! - [`leader`]: runs the batch while this replica is the leader.
 //! - [`recovery`]: restores the batch from the replicated log.
@@ -28,12 +29,15 @@ mod directory;
 mod follow;
 mod leader;
 mod legacy;
+mod log_filter;
+mod logged_results;
 mod missed_uploads;
 mod network;
 pub mod process;
 mod recovery;
 mod replicated_log;
 mod restart;
+mod result_queries;
 mod server;
 mod tls;
 mod transport;
@@ -95,6 +99,7 @@ pub struct Daemon {
     /// The Raft handle. Set once the daemon has started, if it is a replica.
     raft: watch::Sender<Option<Raft>>,
     raft_tasks: Mutex<JoinSet<()>>,
+    result_index: Arc<Mutex<logged_results::ResultIndex>>,
     /// Set while this replica is the leader.
     leader_context: Mutex<Option<LeaderContext>>,
     /// Broadcasts the manager's encoded notifications to the downloads in progress.
@@ -132,6 +137,7 @@ impl Daemon {
             is_started: AtomicBool::new(false),
             raft: watch::Sender::new(None),
             raft_tasks: Mutex::default(),
+            result_index: Arc::default(),
             leader_context: Mutex::default(),
             notification_sender: broadcast::Sender::new(MAX_QUEUED_NOTIFICATIONS),
             upload_lock: tokio::sync::Mutex::default(),

@@ -185,8 +185,7 @@ fn restore_results(
 ) -> io::Result<()> {
     let mut writer = spool.writer(u64::MAX, usize::MAX);
     for_each_record(raft, |record| {
-        if RecordHeader::is_result_chunk(&record.header)
-            && let RecordHeader::ResultChunk { attempt, offset } = RecordHeader::decode(&record.header)?
+        if let Some((attempt, offset)) = RecordHeader::decode_result_chunk(&record.header)?
             && (tasks_by_attempt.contains_key(&attempt) || unfinished_result_lengths.contains_key(&attempt))
         {
             writer.append_at(attempt, offset, &record.body()?)?;

@@ -13,10 +13,12 @@ use titan_store::{journal, specification};
 use titan_system::BoxFuture;
 use tokio::io::AsyncReadExt;
 
-use super::{Daemon, checkpoints, follow, leader, recovery, upload};
+use super::follow::BacklogReports;
+use super::{Daemon, checkpoints, follow, leader, recovery, result_queries, upload};
 use crate::membership::{Membership, NodeId};
 use crate::paced_stream::StreamPump;
-use crate::protocol::{AgentLaunchSpec, DaemonCall, DaemonReply, ReplicaStatus, RequestOutcome};
+use crate::protocol::{AgentLaunchSpec, DaemonCall, DaemonReply, FollowStart, ReplicaStatus, RequestOutcome};
+use crate::selection::LogSelection;
 use crate::transfer;
 use crate::wire::REPLY_TIMEOUT;
 use crate::{diagnostics, wire};
@@ -89,9 +91,18 @@ async fn handle_calls(daemon: &Arc<Daemon>, caller: Caller, mut stream: BoxedStr
                 let outcome = route_request(daemon, caller, request_json, connection).await;
                 reply(connection, outcome).await?;
             }
-            DaemonCall::Follow { from } => return follow::stream(daemon, from, None, stream).await,
+            DaemonCall::Follow { from } => {
+                let start = FollowStart { position: from, ..FollowStart::default() };
+                return follow::stream(daemon, start, LogSelection::EVERYTHING, BacklogReports::Omitted, stream).await;
+            }
             DaemonCall::ResumeFollow(start) => {
-                return follow::stream(daemon, start.position, Some(start.stored_result_bytes), stream).await;
+                return follow::stream(daemon, start, LogSelection::EVERYTHING, BacklogReports::Sent, stream).await;
+            }
+            DaemonCall::FollowSelection(start, selection) => {
+                return follow::stream(daemon, start, selection, BacklogReports::Sent, stream).await;
+            }
+            DaemonCall::ReadResults { record_count, query } => {
+                result_queries::answer(daemon, record_count, query, connection).await?;
             }
             DaemonCall::Pace { may_compress } => {
                 reply(connection, Ok(())).await?;

@@ -12,6 +12,7 @@
 //! - `kernel_array`: the sink for a job that runs a kernel once per array element.
 //! - `parts`: the sink that passes kernel results to the program that submitted the tasks.
 //! - [`deferred`]: the sink that leaves results for `titan attach`.
+//! - [`preview`]: the sink that only downscales tiles for the live page.
 //! - `retryable`: stores the values of failed tasks.
 //! - [`outputs`]: the output files of kernels, which are renamed into place when complete.
 //! - [`record`]: a finished task and its output.
@@ -24,6 +25,7 @@ pub(crate) mod kernel;
 pub(crate) mod kernel_array;
 pub mod outputs;
 pub(crate) mod parts;
+pub mod preview;
 pub mod print;
 pub mod record;
 pub(crate) mod retryable;

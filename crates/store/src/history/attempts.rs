@@ -86,6 +86,31 @@ pub struct AttemptRecord {
     previous: Option<AttemptIndex>,
 }
 
+/// How much of an attempt's stdout and stderr a reader shows.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum OutputExtent {
+    Whole,
+    /// The last bytes of each stream.
+    Tails {
+        stdout_bytes: usize,
+        stderr_bytes: usize,
+    },
+}
+
+impl OutputExtent {
+    /// Returns the limits on stdout and on stderr.
+    pub fn max_bytes(self) -> [usize; 2] {
+        match self {
+            Self::Whole => [usize::MAX; 2],
+            Self::Tails { stdout_bytes, stderr_bytes } => [stdout_bytes, stderr_bytes],
+        }
+    }
+
+    pub fn covers(self, other: Self) -> bool {
+        self.max_bytes().into_iter().zip(other.max_bytes()).all(|(own_bytes, other_bytes)| own_bytes >= other_bytes)
+    }
+}
+
 /// The position of an attempt in the order in which attempts were assigned.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct AttemptIndex(u32);

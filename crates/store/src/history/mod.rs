@@ -43,7 +43,7 @@ use crate::spool::{StoredResult, retained_output};
 use crate::traffic::TrafficTotals;
 use annotations::TimelineAnnotations;
 use attempts::AttemptLog;
-pub use attempts::{AttemptIndex, AttemptRecord, AttemptStatus};
+pub use attempts::{AttemptIndex, AttemptRecord, AttemptStatus, OutputExtent};
 use files::FileTable;
 pub use manager_runs::ManagerChange;
 use manager_runs::ManagerRuns;

@@ -7,10 +7,11 @@
 use std::fs::{self, File};
 use std::io::{self, BufReader, Cursor, Read, Seek};
 use std::ops::Range;
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use titan_fs::create_private_dir_all;
+use titan_fs::{create_private_dir_all, error_with_path};
 use titan_proto::capture::{CaptureChannel, HEADER_BYTES, encode_header, parse_header};
 use titan_proto::id::{AttemptId, TaskId};
 
@@ -222,6 +223,22 @@ fn append_record(output: &mut Vec<u8>, channel: CaptureChannel, data: &mut dyn R
 
 fn attempt_path(retained_dir: &Path, attempt: AttemptId) -> PathBuf {
     retained_dir.join(format!("{ATTEMPT_FILE_PREFIX}{attempt}"))
+}
+
+/// Opens or creates the file of an attempt's output, to append whole records to it.
+pub fn open_for_appending(batch_dir: &Path, attempt: AttemptId) -> io::Result<File> {
+    let dir = batch_dir.join(RETAINED_DIR);
+    create_private_dir_all(&dir)?;
+    let path = attempt_path(&dir, attempt);
+    File::options().create(true).append(true).mode(0o600).open(&path).map_err(|error| error_with_path(&path, &error))
+}
+
+/// Removes the file of [`open_for_appending`], if it exists.
+pub fn remove(batch_dir: &Path, attempt: AttemptId) -> io::Result<()> {
+    match fs::remove_file(attempt_path(&batch_dir.join(RETAINED_DIR), attempt)) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        result => result,
+    }
 }
 
 /// Moves a discarded attempt's output to another batch directory. Returns `false` if there is none or the move fails.

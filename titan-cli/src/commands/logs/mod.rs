@@ -16,7 +16,7 @@ use std::io;
 
 use clap::Args;
 use titan_engine::runtime::block_on;
-use titan_lifecycle::{BatchHandle, BatchReader};
+use titan_lifecycle::{BatchHandle, BatchReader, FileLists};
 use titan_manager::TaskLifecycle;
 
 use self::services::ServiceLogs;
@@ -80,7 +80,7 @@ pub(super) fn run(args: &LogsArgs) -> Result<u8, CliError> {
 }
 
 async fn print_logs(args: &LogsArgs, handle: &BatchHandle, selector: Option<&str>) -> Result<u8, CliError> {
-    let mut reader = handle.read().await?;
+    let mut reader = handle.read(FileLists::Omitted).await?;
     let mut signals = SignalListener::install()?;
     let Some(selector) = selector else { return events::print_events(args, &mut reader, &mut signals).await };
     let history = reader.history();

@@ -9,7 +9,7 @@ use titan_lifecycle::BatchReader;
 use titan_manager::TaskLifecycle;
 use titan_proto::capture::{CaptureChannel, RecordSplitter};
 use titan_proto::id::{AttemptId, TaskId};
-use titan_store::history::{AttemptRecord, TaskView};
+use titan_store::history::{AttemptRecord, OutputExtent, TaskView};
 use titan_store::json::bytes_to_json;
 use titan_store::spool::StoredResult;
 
@@ -25,9 +25,14 @@ pub(super) async fn print_task_output(
     task: TaskId,
     signals: &mut SignalListener,
 ) -> Result<u8, CliError> {
+    if args.all_attempts {
+        load_outputs(reader, task, |_, _| true).await?;
+    }
     let has_earlier_output = args.all_attempts && print_earlier_attempts(reader, task, usize::MAX, args.json)?;
     let mut printers: BTreeMap<Option<AttemptId>, AttemptPrinter> = BTreeMap::new();
     loop {
+        load_outputs(reader, task, |view, attempt| is_current(view, attempt) || printers.contains_key(&attempt.id))
+            .await?;
         let view = reader.history().task(task);
         for attempt in view.attempts() {
             // An attempt that has been replaced since the last poll may have more output.
@@ -45,9 +50,12 @@ pub(super) async fn print_task_output(
             return Ok(exit::SUCCESS);
         }
     }
-    let view = reader.history().task(task);
     let has_output = has_earlier_output || printers.values().any(|printer| printer.output.is_some());
-    let has_result = view.attempt.is_some_and(|attempt| attempt.has_result);
+    let has_result = reader.history().task(task).attempt.is_some_and(|attempt| attempt.has_result);
+    if !has_output && !has_result {
+        load_latest_output(reader, task).await?;
+    }
+    let view = reader.history().task(task);
     if !has_output && (has_result || !print_earlier_attempts(reader, task, 1, args.json)?) {
         let is_kernel = reader.history().job(task.job).is_some_and(|job| !job.is_command());
         let explanation = match view.state {
@@ -61,6 +69,32 @@ pub(super) async fn print_task_output(
         print_stderr(&format!("titan: task {} of batch {} {explanation}", view.id(), reader.stored.id));
     }
     Ok(exit::SUCCESS)
+}
+
+/// Downloads the output of some of a task's attempts, if the batch is detached.
+async fn load_outputs(
+    reader: &mut BatchReader,
+    task: TaskId,
+    is_wanted: impl Fn(&TaskView<'_>, &AttemptRecord) -> bool,
+) -> Result<(), CliError> {
+    let load = reader.load_outputs(|history| {
+        let view = history.task(task);
+        let attempts = view.attempts().into_iter().filter(|attempt| is_wanted(&view, attempt));
+        attempts.map(|attempt| (attempt, OutputExtent::Whole)).collect()
+    });
+    Ok(load.await?)
+}
+
+/// Downloads the output of the last attempt of a task that has any.
+async fn load_latest_output(reader: &mut BatchReader, task: TaskId) -> Result<(), CliError> {
+    let attempts: Vec<AttemptRecord> = reader.history().task(task).attempts().into_iter().cloned().collect();
+    for latest in attempts.iter().rev() {
+        load_outputs(reader, task, |_, attempt| attempt.id == latest.id).await?;
+        if reader.open_output(latest).is_some() {
+            break;
+        }
+    }
+    Ok(())
 }
 
 /// Returns `true` if the attempt is running, or has produced the task's result.

@@ -35,6 +35,7 @@ use crate::legacy_names::{BATCH_ALIAS_PREFIX, DAEMON_NAME_PREFIX, REMOVAL_PREFIX
 use crate::protocol::FollowStart;
 use crate::protocol::{DaemonReply, NO_BATCH_MESSAGE};
 use crate::record::RecordHeader;
+use crate::selection::LogSelection;
 use crate::transfer::{self, UploadEntry};
 use crate::wire::{self, STALL_TIMEOUT};
 pub(super) use local::try_send_request;
@@ -218,6 +219,7 @@ impl ReplicaGroup for LegacyGroup {
     fn follow(
         &self,
         FollowStart { position: start_position, .. }: FollowStart,
+        _selection: LogSelection,
         events: mpsc::Sender<FollowEvent>,
     ) -> BoxFuture<'_, Result<(), ReplicaGroupError>> {
         let restart_daemons = async {

@@ -14,6 +14,7 @@ use super::{ELECTION_GRACE_PERIOD, RaftGroup, group_progress, is_leader, leader_
 use crate::client::replicas::{FollowEvent, ReplicaGroupError, explain_stall};
 use crate::protocol::{DaemonCall, FollowMessage, FollowStart};
 use crate::record::RecordHeader;
+use crate::selection::LogSelection;
 use crate::wire;
 
 /// Idle time after which a download switches to another replica.
@@ -24,11 +25,15 @@ impl RaftGroup {
     pub(super) async fn stream_log(
         &self,
         start: FollowStart,
+        selection: LogSelection,
         events: &mpsc::Sender<FollowEvent>,
     ) -> Result<(), ReplicaGroupError> {
         let (mut connection, initial_status, host_errors) = self.poll_replicas().await?;
         self.connector.pace(&mut connection).await?;
+        let host = &initial_status.host;
+        let is_selective = selection != LogSelection::EVERYTHING && !self.older_daemons.contains(host);
         let call = match connection.pacing {
+            Some(_) if is_selective => DaemonCall::FollowSelection(start, selection),
             Some(_) => DaemonCall::ResumeFollow(start),
             None => DaemonCall::Follow { from: start.position },
         };
@@ -38,7 +43,12 @@ impl RaftGroup {
         let mut leader_seen_at = Instant::now();
         let mut has_received_message = false;
         loop {
-            let message = match wire::receive(&mut *link.reader, LOG_STREAM_TIMEOUT).await {
+            let mut received = wire::receive(&mut *link.reader, LOG_STREAM_TIMEOUT).await;
+            if !has_received_message && matches!(call, DaemonCall::FollowSelection(..)) {
+                let Some(reply) = self.older_daemons.record_reply(host, received) else { return Ok(()) };
+                received = reply;
+            }
+            let message = match received {
                 Ok(message) => message,
                 // This replica has failed. The next poll determines whether the others are reachable.
                 Err(error) if has_received_message && error.kind() != io::ErrorKind::InvalidData => return Ok(()),
@@ -53,6 +63,7 @@ impl RaftGroup {
                 FollowMessage::Record { header, body } => {
                     FollowEvent::Record(RecordHeader::decode(&header).map_err(io::Error::other)?, body)
                 }
+                FollowMessage::Skipped(count) => FollowEvent::Skipped(count),
                 FollowMessage::UpToDate => FollowEvent::UpToDate,
                 FollowMessage::Notification(bytes) => match codec::decode_large(&bytes) {
                     // The leader's transfers do not cross this machine's link.

@@ -1,0 +1,44 @@
+//! Reads single results from one replica.
+
+use std::io;
+
+use super::RaftGroup;
+use crate::client::replicas::{QueryOutcome, ReplicaGroupError, ResultHandler};
+use crate::connection::CallError;
+use crate::protocol::{DaemonCall, DaemonReply};
+use crate::result_query::{ResultMessage, ResultQuery};
+use crate::wire::{self, REPLY_TIMEOUT};
+
+impl RaftGroup {
+    pub(super) async fn stream_results(
+        &self,
+        record_count: u64,
+        query: ResultQuery,
+        on_message: ResultHandler<'_>,
+    ) -> Result<QueryOutcome, ReplicaGroupError> {
+        let (mut connection, status, _) = self.poll_replicas().await?;
+        self.connector.pace(&mut connection).await?;
+        if connection.pacing.is_none() || self.older_daemons.contains(&status.host) {
+            return Ok(QueryOutcome::Unsupported);
+        }
+        let link = &mut connection.link;
+        wire::send(&mut *link.writer, &DaemonCall::ReadResults { record_count, query }).await?;
+        let first_reply = wire::receive::<DaemonReply<ResultMessage>>(&mut *link.reader, REPLY_TIMEOUT).await;
+        let Some(first_reply) = self.older_daemons.record_reply(&status.host, first_reply) else {
+            return Ok(QueryOutcome::Interrupted);
+        };
+        let mut reply = first_reply?;
+        loop {
+            match reply.map_err(CallError::decode)? {
+                ResultMessage::Done => return Ok(QueryOutcome::Answered),
+                message => on_message(message)?,
+            }
+            reply = match wire::receive(&mut *link.reader, REPLY_TIMEOUT).await {
+                Ok(reply) => reply,
+                // This replica has failed. The next poll determines whether the others are reachable.
+                Err(error) if error.kind() != io::ErrorKind::InvalidData => return Ok(QueryOutcome::Interrupted),
+                Err(error) => return Err(error.into()),
+            };
+        }
+    }
+}
