@@ -17,6 +17,9 @@ pub(crate) const DATA_FILE: &str = "raft.data";
 
 /// Maximum length of a header or body that is stored in the log itself.
 pub(super) const MAX_INLINE_BYTES: usize = 16 << 10;
+/// Maximum length of a body that is written inline. Every reader of the log reads such bodies, but a write to the data
+/// file costs a second sync. Titan 0.5.0 and earlier write bodies of up to [`MAX_INLINE_BYTES`] inline.
+pub(super) const MAX_INLINE_BODY_BYTES: usize = 1 << 10;
 
 /// The frame format of the log file. A payload fits an inline header, an inline body and the entry's other fields.
 pub(crate) const FORMAT: WalFormat =

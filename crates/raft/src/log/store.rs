@@ -10,7 +10,7 @@ use raft::eraftpb::{ConfState, Entry, HardState, Snapshot};
 use raft::{GetEntriesContext, RaftState, StorageError};
 use titan_wal::WalWriter;
 
-use super::format::{FORMAT, LogChange, LogOwner, MAX_INLINE_BYTES, RecordPart};
+use super::format::{FORMAT, LogChange, LogOwner, MAX_INLINE_BODY_BYTES, MAX_INLINE_BYTES, RecordPart};
 use super::metadata::EntryLocation;
 use super::{OVERHEAD_BYTES, ReplicaLog};
 use crate::RaftConfig;
@@ -127,8 +127,8 @@ impl LogStore {
 
     fn append_entry(&mut self, entry: &Entry) -> io::Result<EntryLocation> {
         // raft-rs carries a record's header in `context`, and its body in `data`.
-        let header = self.store_part(&entry.context)?;
-        let body = self.store_part(&entry.data)?;
+        let header = self.store_part(&entry.context, MAX_INLINE_BYTES)?;
+        let body = self.store_part(&entry.data, MAX_INLINE_BODY_BYTES)?;
         let change =
             LogChange::Entry { index: entry.index, term: entry.term, header: header.clone(), body: body.clone() };
         let offset = self.writer.appended_bytes();
@@ -136,8 +136,8 @@ impl LogStore {
     }
 
     /// Stores the header or body of a record: inline if it is small, and otherwise in the data file.
-    fn store_part(&mut self, bytes: &Bytes) -> io::Result<RecordPart> {
-        if bytes.len() <= MAX_INLINE_BYTES {
+    fn store_part(&mut self, bytes: &Bytes, max_inline_bytes: usize) -> io::Result<RecordPart> {
+        if bytes.len() <= max_inline_bytes {
             return Ok(RecordPart::Inline(bytes.clone()));
         }
         self.log.files().data.append(bytes)?;

@@ -31,6 +31,17 @@ async fn acknowledged_records_survive_power_loss_on_all_replicas() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn bodies_of_a_few_kilobytes_stay_out_of_the_log_file() {
+    let group = TestGroup::running(1, DEFAULT_SEED);
+    let (id, leadership) = group.next_leader().await;
+    let records = [record_with_body(0, 10), record_with_body(1, 2_000), record_with_body(2, 16 << 10)];
+    commit(&leadership, &records).await.unwrap();
+    assert_eq!(group.disk(id).file(DATA_FILE).size().unwrap(), 2_000 + (16 << 10));
+    assert!(group.disk(id).file(LOG_FILE).size().unwrap() < 1_000);
+    assert_eq!(group.converge(id).await, records);
+}
+
+#[tokio::test(start_paused = true)]
 async fn restarted_replica_serves_committed_records_without_quorum() {
     let mut group = TestGroup::running(3, DEFAULT_SEED);
     let (_, leadership) = group.next_leader().await;
