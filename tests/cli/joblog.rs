@@ -1,6 +1,8 @@
 //! Tests `titan map --joblog` with `--resume` and `--resume-failed`, which behave as in GNU parallel.
 
 use titan_tests::test_env::{TestEnv, TestProcess};
+#[cfg(target_os = "linux")]
+use titan_tests::test_env::{batches, shell_hosts};
 
 /// Returns the sequence number (column `Seq`) and exit code (column `Exitval`) of each entry in the job log.
 fn read_job_log(env: &TestEnv) -> Vec<(String, String)> {
@@ -162,4 +164,28 @@ fn rerun_replaces_its_results_although_the_batch_has_grown() {
     env.run_sh(&format!("touch fixed; {map_command} $(seq 10)")).assert_exit_code(0);
     assert_eq!(env.read_text("all/1/stdout") + &env.read_text("all/10/stdout"), "1\n10\n");
     assert!(!env.path("all/01").exists());
+}
+
+#[test]
+#[cfg(target_os = "linux")] // Simulates a remote host with a local shell, which requires Linux.
+fn resume_is_refused_while_tasks_of_killed_batch_may_be_running() {
+    for (options, subcommand, start_count) in [
+        ("-j2 --resume", "resume", 1),
+        ("--cluster c.toml --results all --resume-failed", "resume", 1),
+        ("--cluster c.toml --resume", "cancel", 2),
+    ] {
+        let env = TestEnv::new();
+        shell_hosts::write_shell_cluster(&env, &["alpha"], /* slots */ 2);
+        let script = shell_hosts::blocking_task_script(&env, /* unblocked */ 0);
+        let map_command = format!("$titan map {options} --joblog log -s '{script}' ::: 1 2");
+        let titan = batches::spawn_titan(&env, &map_command);
+        shell_hosts::wait_for_started_tasks(&env, 2);
+        batches::kill_titan(titan);
+        let command = env.run_sh(&map_command).assert_exit_code(2).hint(&format!("titan {subcommand}"));
+        env.unblock_tasks();
+        env.run_hint(&command).assert_exit_code(0);
+        env.run_sh(&format!("{map_command} 3")).assert_exit_code(0);
+        let start_counts: Vec<usize> = batches::task_start_counts(&env).into_values().collect();
+        assert_eq!((start_counts, read_job_log(&env).len()), (vec![start_count, start_count, 1], 3), "{options}");
+    }
 }
