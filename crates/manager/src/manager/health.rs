@@ -8,7 +8,6 @@ use super::Manager;
 use super::loss::WorkerLoss;
 use crate::effect::{ManagerEffect, ManagerReport};
 use crate::event::{HostId, WorkerCapacity, WorkerId};
-use crate::state::fencing::AwaitedAgent;
 use crate::state::hosts::HostAvailability;
 use crate::worker::{Liveness, Worker};
 
@@ -24,11 +23,7 @@ impl Manager {
 
     pub(super) fn on_launch_failed(&mut self, host: HostId) {
         self.hosts.record_failed_launch(host);
-        // An agent that was left running gets the full time to reconnect, and so does a host that was cut off together
-        // with all others. Otherwise, one launch shows that the host cannot be asked for stored results.
-        if !self.recovery.awaits(host) && !self.lost_attempts.expects_hosts_back(self.now) {
-            self.release_hold(AwaitedAgent::Reconnecting(host));
-        }
+        self.stop_waiting_after_failed_launch(host);
     }
 
     pub(super) fn on_host_down(&mut self, host: HostId) {
@@ -42,13 +37,11 @@ impl Manager {
 
     pub(super) fn on_worker_joined(&mut self, host: HostId, worker: WorkerId, capacity: WorkerCapacity) {
         assert!(capacity.slots > 0, "a worker must have at least one slot");
-        let has_returned = self.hosts.was_tried(host);
+        let has_returned = self.is_returning(host);
         if let Some(HostAvailability::Up(previous_worker)) = self.hosts.set_state(host, HostAvailability::Up(worker)) {
             self.remove_lost_worker(previous_worker, WorkerLoss::Disconnected);
         }
-        if has_returned && self.workers.healthy_count() == 0 {
-            self.wait_for_other_hosts(host);
-        }
+        self.record_host_contact(host, has_returned && self.is_cut_off());
         self.queue.request_schedulability_check();
         let new_worker = Worker::new(host, capacity, self.now);
         let slot_bytes = new_worker.slot_memory_bytes();
@@ -66,14 +59,13 @@ impl Manager {
 
     /// Records contact with a worker. If the worker was UNHEALTHY, its tasks no longer need to run elsewhere.
     pub(super) fn on_contact(&mut self, worker: WorkerId) {
+        let Some(host) = self.workers.get(worker).map(|worker| worker.host) else { return };
+        self.record_host_contact(host, self.is_cut_off());
         let was_unhealthy = self.workers.record_contact(worker, self.now);
         if !was_unhealthy {
             return;
         }
-        self.effects.push(ManagerEffect::Report(ManagerReport::HealthyAgain { host: self.workers[&worker].host }));
-        if self.workers.healthy_count() == 1 {
-            self.wait_for_other_hosts(self.workers[&worker].host);
-        }
+        self.effects.push(ManagerEffect::Report(ManagerReport::HealthyAgain { host }));
         self.stop_duplicate_replicas(worker);
         self.broadcast_endpoints_hosted_by(worker);
         for assignment in self.workers.attempts_of(&self.workers[&worker]).copied().collect::<Vec<_>>() {

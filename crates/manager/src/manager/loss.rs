@@ -79,7 +79,8 @@ impl Manager {
             WorkerLoss::Dead | WorkerLoss::Disconnected => false,
             WorkerLoss::Replaced => true,
             WorkerLoss::TimedOut => {
-                !self.workers.values().any(|worker| is_responding(worker) && is_alternative(worker))
+                self.is_in_outage()
+                    || !self.workers.values().any(|worker| is_responding(worker) && is_alternative(worker))
             }
         }
     }
@@ -135,6 +136,10 @@ impl Manager {
             let (repeatable, others) = tasks_to_hold.into_iter().partition(|task| self.jobs.allows_overlap(*task));
             self.hold_until_reconnected(host, repeatable, Duration::ZERO);
             self.hold_tasks(AwaitedAgent::Orphaned(host), host, others, self.config.lease);
+        }
+        if self.lost_attempts.expects_hosts_back(self.now) {
+            let tasks = self.lost_attempts.take_cut_off_on(host);
+            self.hold_for_returning_host(host, tasks, Duration::ZERO);
         }
         Some(lost_worker)
     }
@@ -241,31 +246,6 @@ impl Manager {
         if !self.jobs.allows_overlap(task) && !self.services.contains(task.job) {
             self.lost_attempts.record_unknown_effects(task);
         }
-    }
-
-    /// Called when `first_host` responds after all hosts were silent. The manager was probably cut off, so the other
-    /// hosts get time to report before their tasks run again.
-    pub(super) fn wait_for_other_hosts(&mut self, first_host: HostId) {
-        let mut tasks_by_host = self.lost_attempts.take_cut_off();
-        tasks_by_host.retain(|host, _| *host != first_host && self.hosts.get(host) != Some(&HostAvailability::Down));
-        let has_silent_workers = self.workers.values().any(|worker| worker.host != first_host && !worker.is_healthy());
-        if has_silent_workers || !tasks_by_host.is_empty() {
-            self.lost_attempts.expect_hosts_until(self.now + self.config.unhealthy_after);
-        }
-        for (host, mut tasks) in tasks_by_host {
-            tasks.retain(|task| self.jobs.is_pending(*task) && !self.is_stopping());
-            // The host's next launch may be some time away. Its failure ends the wait.
-            self.hold_until_reconnected(host, tasks, self.config.lease);
-        }
-    }
-
-    /// Holds back tasks, which may already be queued for a rerun, until their host reports or a launch there fails.
-    fn hold_until_reconnected(&mut self, host: HostId, tasks: BTreeSet<TaskId>, max_wait: Duration) {
-        for &task in &tasks {
-            self.cancel_requeue(task);
-            self.queue.remove(task);
-        }
-        self.hold_tasks(AwaitedAgent::Reconnecting(host), host, tasks, max_wait);
     }
 
     /// Stops placing tasks on a worker whose agent has received a termination signal.

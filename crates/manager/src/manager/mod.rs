@@ -18,6 +18,7 @@ mod jobs;
 mod lease;
 mod locality;
 mod loss;
+mod outage;
 mod outcome;
 mod placement;
 mod quarantine;
@@ -161,7 +162,10 @@ impl Manager {
             ManagerEvent::Heartbeat { worker } => self.on_contact(worker),
             ManagerEvent::SessionLost { worker, is_dead } => self.on_session_lost(worker, is_dead),
             ManagerEvent::AgentReplaced { worker } => self.lose_worker(worker, WorkerLoss::Replaced),
-            ManagerEvent::Slept { duration } => self.workers.record_sleep(duration),
+            ManagerEvent::Slept { duration } => {
+                self.workers.record_sleep(duration);
+                self.lost_attempts.record_sleep(duration);
+            }
             ManagerEvent::Committed { task, error } => self.on_committed(task, error),
             ManagerEvent::CommitAborted { task } => self.on_commit_aborted(task),
             ManagerEvent::StoreFailed { attempt } => self.on_store_failed(attempt),

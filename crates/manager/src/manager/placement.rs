@@ -91,7 +91,7 @@ impl Manager {
             let reserved_worker = reservation.map(|reservation| reservation.worker);
             // A task whose first attempt is still live gets another one only in a free slot, never in a worker's queue.
             let has_live_attempt = !self.jobs.is_pending(task);
-            if has_live_attempt && self.lost_attempts.expects_hosts_back(self.now) {
+            if has_live_attempt && self.is_in_outage() {
                 continue;
             }
             let task_max_queued = match preference {

@@ -89,6 +89,7 @@ impl Manager {
         self.retries.restore_failed_hosts(self.recovery.schedule_mut(), self.now);
         self.evidence.append(&mut self.recovery.schedule_mut().hosts.evidence);
         self.recovery.start_adoption(self.now + self.config.unhealthy_after);
+        self.lost_attempts.record_contact(self.now);
     }
 
     /// Restores the tasks that were just added to a job. Returns true if some of them may now be finished or held back,

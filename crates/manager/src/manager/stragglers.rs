@@ -24,6 +24,7 @@ impl Manager {
             || self.is_stopping()
             || !self.admission.is_open()
             || self.recovery.is_adopting()
+            || self.is_in_outage()
             || self.controls.is_paused
             || !self.config.speculates
             || self.config.has_load_limits()

@@ -121,6 +121,10 @@ impl Fencing {
         self.holds.values()
     }
 
+    pub(crate) fn held_tasks(&self, agent: AwaitedAgent) -> impl Iterator<Item = TaskId> {
+        self.holds.get(&agent).into_iter().flat_map(|hold| hold.tasks.iter().copied())
+    }
+
     pub(crate) fn has_holds(&self) -> bool {
         !self.holds.is_empty()
     }

@@ -102,6 +102,10 @@ impl HostTable {
         self.states.contains_key(&host) && !self.first_launches.contains_key(&host)
     }
 
+    pub(crate) fn first_launch_start(&self, host: HostId) -> Option<Timestamp> {
+        self.first_launches.get(&host).copied()
+    }
+
     /// Returns true if a host's first launch is in progress.
     pub(crate) fn is_launching_new_host(&self) -> bool {
         !self.first_launches.is_empty()

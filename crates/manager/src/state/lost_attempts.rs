@@ -1,6 +1,7 @@
 //! The attempts of lost workers. Their agents may have stored their results, which the next agent on the host offers.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use titan_proto::id::{AttemptId, TaskId};
 use titan_proto::time::Timestamp;
@@ -28,6 +29,10 @@ pub(crate) struct LostAttempts {
     cut_off: BTreeMap<HostId, BTreeSet<TaskId>>,
     /// Until this time, hosts are expected to reconnect, because the manager has just regained contact with the first.
     hosts_expected_until: Timestamp,
+    /// When any host was last heard from, or else when the manager started.
+    last_contact: Timestamp,
+    /// The time that the machine has slept since `last_contact`, which the manager's clock does not include.
+    slept_since_contact: Duration,
 }
 
 impl LostAttempts {
@@ -60,6 +65,24 @@ impl LostAttempts {
 
     pub(crate) fn take_cut_off(&mut self) -> BTreeMap<HostId, BTreeSet<TaskId>> {
         std::mem::take(&mut self.cut_off)
+    }
+
+    pub(crate) fn take_cut_off_on(&mut self, host: HostId) -> BTreeSet<TaskId> {
+        self.cut_off.remove(&host).unwrap_or_default()
+    }
+
+    pub(crate) fn record_contact(&mut self, now: Timestamp) {
+        self.last_contact = now;
+        self.slept_since_contact = Duration::ZERO;
+    }
+
+    pub(crate) fn record_sleep(&mut self, duration: Duration) {
+        self.slept_since_contact += duration;
+    }
+
+    /// Returns for how long no host has been heard from.
+    pub(crate) fn silence(&self, now: Timestamp) -> Duration {
+        now.since(self.last_contact) + self.slept_since_contact
     }
 
     pub(crate) fn expect_hosts_until(&mut self, deadline: Timestamp) {

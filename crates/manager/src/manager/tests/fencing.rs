@@ -20,8 +20,8 @@ fn fenced_task_waits_for_lease_of_lost_agent() {
     assert!(harness.has_reported(&ManagerReport::WorkerLost { host: HOST_1, requeued_count: 0 }));
     assert_eq!(harness.assignments(), []);
     assert_eq!(harness.manager.next_wakeup(), Some(harness.now + HOLD_DURATION));
-    harness.advance(secs(35)).heartbeat(WORKER_2).advance(secs(30));
-    assert_eq!(harness.assignments(), []);
+    harness.advance_with_heartbeats(&[WORKER_2], secs(65));
+    assert_eq!(harness.first_attempt_on(WORKER_2), None);
     harness.heartbeat(WORKER_2).advance(secs(5));
     assert_eq!(harness.assignments(), [assignment(WORKER_2, attempt(2), task(0))]);
     assert_eq!(harness.manager.next_wakeup(), None);
