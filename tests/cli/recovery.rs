@@ -5,10 +5,10 @@ use std::fs;
 use rustix::process::Signal;
 use titan_tests::budget::BudgetPermit;
 use titan_tests::test_env::TestEnv;
-use titan_tests::test_env::batches::{latest_batch_dir, spawn_titan, task_start_counts};
+use titan_tests::test_env::batches::{kill_titan, latest_batch_dir, spawn_titan, task_start_counts};
 use titan_tests::test_env::process::send_signal;
 use titan_tests::test_env::shell_hosts::{
-    THREE_HOSTS, blocking_task_script, kill_leader, wait_for_leader, wait_for_task_counts,
+    THREE_HOSTS, blocking_task_script, kill_leader, wait_for_leader, wait_for_started_tasks, wait_for_task_counts,
 };
 
 /// Interrupts a local batch after 20 of its 22 tasks, and lets `damage` change its journal.
@@ -69,6 +69,71 @@ fn finished_batch_is_not_reopened_by_a_recovery() {
     env.run_titan("resume --recover map").assert_stderr_excludes("recovered");
     env.run_titan("resume --recover --retry-failed map").assert_stderr_excludes("recovered");
     assert_eq!(task_start_counts(&env).into_values().collect::<Vec<_>>(), [1; 8]);
+}
+
+fn clear_journal(env: &TestEnv) {
+    fs::write(latest_batch_dir(env).join("journal"), "").unwrap();
+}
+
+#[test]
+fn added_values_survive_the_loss_of_the_journal() {
+    let env = TestEnv::new();
+    let titan = spawn_titan(&env, &format!("$titan map -j3 -k -s '{}' ::: 1", blocking_task_script(&env, 0)));
+    wait_for_started_tasks(&env, 1);
+    env.run_sh("$titan add map 2 3 && $titan add map 2 3").assert_exit_code(0);
+    wait_for_started_tasks(&env, 3);
+    kill_titan(titan);
+    clear_journal(&env);
+    let mut titan = spawn_titan(&env, "$titan resume --recover");
+    titan.wait_for_stderr("resuming batch");
+    wait_for_task_counts(&env, 0, 3);
+    // A later resume does not add the values once more.
+    kill_titan(titan);
+    env.unblock_tasks();
+    assert_eq!(env.run_titan("resume").assert_exit_code(0).stdout_text(), "1\n2\n3\n2\n3\n");
+}
+
+#[test]
+fn nested_fan_outs_run_again_from_the_new_outputs() {
+    let env = TestEnv::new();
+    let script = blocking_task_script(&env, 0).replace("{}", "{n}");
+    let batch_file = format!(
+        r#"
+        [[job]]
+        name = "first"
+        shell = "cp {list} first"
+        outputs = ["first"]
+        [[job]]
+        name = "second"
+        array = {{ n = {{ lines = "first", from = "first" }} }}
+        shell = "echo {{n}}1 > parts/{{n}}; echo {{n}}2 >> parts/{{n}}"
+        outputs = ["parts/{{n}}"]
+        [[job]]
+        name = "merge"
+        inputs = [{{ job = "second" }}]
+        shell = "cat parts/* > merged"
+        outputs = ["merged"]
+        [[job]]
+        name = "third"
+        array = {{ n = {{ lines = "merged", from = "merge" }} }}
+        shell = "{script}"
+        "#,
+        list = env.write("list", "1\n").display()
+    );
+    env.write("b.toml", batch_file);
+    let titan = spawn_titan(&env, "$titan batch -j2 b.toml");
+    wait_for_started_tasks(&env, 2);
+    kill_titan(titan);
+    clear_journal(&env);
+    env.write("list", "2\n3\n");
+    // The old attempts stay blocked.
+    for value in ["21", "22", "31", "32"] {
+        env.write(&format!("go-{value}"), "");
+    }
+    let output = env.run_titan("resume --recover").assert_exit_code(0);
+    output.assert_stderr_excludes("edited locally");
+    assert_eq!((output.stdout_text().lines().count(), &env.read_text("merged")[..]), (4, "21\n22\n31\n32\n"));
+    assert_eq!(fs::read_to_string(latest_batch_dir(&env).join("replaced/merged")).unwrap(), "11\n12\n");
 }
 
 /// Detaches a batch onto three hosts, each of which refuses logins while the file `HOST.off` exists.

@@ -4,6 +4,8 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use std::path::Path;
+
 use titan_config::Error;
 use titan_config::cluster::Host;
 use titan_config::text::printable;
@@ -15,6 +17,7 @@ use titan_spec::batch::update::diff_services;
 use titan_spec::batch::{Batch, Job};
 use titan_store::BatchStore;
 use titan_store::end_marker::{BatchLifecycle, EndMarker};
+use titan_store::journal::added_values;
 use titan_store::request::{BatchRequest, ControlAction, MAX_REQUEST_BYTES, encoded_row_bytes};
 use tokio::time::timeout;
 
@@ -58,7 +61,7 @@ impl BatchHandle {
     ) -> Result<(), LifecycleError> {
         self.with_client(operation, async |client| {
             let input_files = collect_input_files(&client, batch, &batch.jobs[0], values).await?;
-            self.require_committed(send_values(&client, values, input_files).await?)
+            self.require_committed(send_values(&client, &self.stored.path, values, input_files).await?)
         })
     }
 
@@ -181,6 +184,7 @@ async fn collect_input_files(
 /// Sends the values, split into requests of at most [`MAX_REQUEST_BYTES`]. The first request carries `input_files`.
 async fn send_values(
     client: &BatchClient,
+    batch_dir: &Path,
     values: &[ValueRow],
     mut input_files: RequiredInputs,
 ) -> Result<RequestDelivery, Error> {
@@ -193,17 +197,21 @@ async fn send_values(
         };
         let chunk: Vec<ValueRow> = values[sent_count..].iter().take_while(fits_in_request).cloned().collect();
         let chunk_len = chunk.len();
-        let error =
-            match client.request(&ControlAction::AddValues(chunk).into(), &std::mem::take(&mut input_files)).await {
-                Ok(RequestDelivery::Committed) if sent_count + chunk_len < values.len() => {
-                    sent_count += chunk_len;
-                    continue;
-                }
-                Ok(RequestDelivery::Committed) => return Ok(RequestDelivery::Committed),
-                Ok(RequestDelivery::NoManager) if sent_count == 0 => return Ok(RequestDelivery::NoManager),
-                Ok(RequestDelivery::NoManager) => Error::usage("it has stopped"),
-                Err(error) => error,
-            };
+        let delivery = client.request(&ControlAction::AddValues(chunk).into(), &std::mem::take(&mut input_files)).await;
+        if matches!(delivery, Ok(RequestDelivery::Committed)) {
+            // The values are added even if their second copy cannot be written.
+            let _ = added_values::record(batch_dir, &values[sent_count..][..chunk_len]);
+        }
+        let error = match delivery {
+            Ok(RequestDelivery::Committed) if sent_count + chunk_len < values.len() => {
+                sent_count += chunk_len;
+                continue;
+            }
+            Ok(RequestDelivery::Committed) => return Ok(RequestDelivery::Committed),
+            Ok(RequestDelivery::NoManager) if sent_count == 0 => return Ok(RequestDelivery::NoManager),
+            Ok(RequestDelivery::NoManager) => Error::usage("it has stopped"),
+            Err(error) => error,
+        };
         let progress_suffix =
             if sent_count > 0 { format!(" (after adding the first {sent_count} tasks)") } else { String::new() };
         return Err(Error { problem: error.problem + &progress_suffix, ..error });

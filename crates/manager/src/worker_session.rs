@@ -13,6 +13,9 @@ use titan_proto::message::{AttemptOutcome, ResultSummary, RetainedFiles, ToAgent
 use titan_proto::session::{IncomingPayload, Session, SessionError};
 use titan_proto::time::Timestamp;
 
+/// The `received_bytes` of a [`ToAgent::Adopt`] that asks for no more of a result, because it is discarded.
+pub const ENTIRE_RESULT_BYTES: u64 = u64::MAX;
+
 /// Storage for the results and checkpoints that attempts send.
 pub trait ResultStore {
     /// Stores the next bytes of an attempt's result.
@@ -119,6 +122,7 @@ impl WorkerSession {
     pub fn send(&mut self, message: &ToAgent, store: &mut impl ResultStore) -> Result<(), CodecError> {
         let bytes = codec::encode(message)?;
         match message {
+            ToAgent::Adopt { attempt, received_bytes: ENTIRE_RESULT_BYTES, .. } => self.discard_result(*attempt),
             ToAgent::Start { attempt, task, .. } | ToAgent::Adopt { attempt, task, .. } => {
                 self.attempts.insert(*attempt, ResultState::Open(*task));
             }

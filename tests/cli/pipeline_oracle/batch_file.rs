@@ -9,7 +9,7 @@ use super::pipeline::{CUT, FanOutSet, Job, Join, Rows, ScriptUse, SyncMode, Tran
 use super::project::Project;
 
 /// `control_dir` is outside the project. It holds the log of executions, and the files that make tasks fail.
-pub(super) fn render(project: &Project, project_dir: &Path, control_dir: &Path) -> String {
+pub(super) fn render(project: &Project, project_dir: &Path, control_dir: &Path, has_hook: bool) -> String {
     let mut text =
         format!("[vars]\nquality = {}\ncopies = {}\n", project.variables["quality"], project.variables["copies"]);
     for job in &project.jobs {
@@ -30,7 +30,7 @@ pub(super) fn render(project: &Project, project_dir: &Path, control_dir: &Path) 
         if job.variable == Some(VariableUse::JobEnv) {
             text += "env = { QUALITY = '{quality}' }\n";
         }
-        text += &format!("shell = {:?}\n", script(project, job, project_dir, control_dir));
+        text += &format!("shell = {:?}\n", script(project, job, project_dir, control_dir, has_hook));
     }
     text
 }
@@ -126,12 +126,15 @@ fn read_commands(project: &Project, job: &Job, project_dir: &Path) -> Vec<String
     commands
 }
 
-fn script(project: &Project, job: &Job, project_dir: &Path, control_dir: &Path) -> String {
+fn script(project: &Project, job: &Job, project_dir: &Path, control_dir: &Path, has_hook: bool) -> String {
     let (label, control_dir) = (label(job), control_dir.display());
     let mut commands =
         vec![format!("echo {label} >> {control_dir}/log"), format!("test ! -e {control_dir}/{label}.fail")];
     commands.extend(job.rows.is_sheet().then(|| "! grep -q corrupt {reads}".to_owned()));
-    let reads = read_commands(project, job, project_dir).join("; ");
+    let mut reads = read_commands(project, job, project_dir).join("; ");
+    if has_hook {
+        reads += &format!("; sh {control_dir}/hook {label}");
+    }
     let filter = if job.drops_digits { ";s/[0-9]//g" } else { "" };
     commands.push(format!("({reads}) | sed 's/^/{} /{filter}' | LC_ALL=C sort -u > {}", job.name, main_output(job)));
     if job.name == CUT {

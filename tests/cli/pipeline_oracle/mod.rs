@@ -11,6 +11,7 @@
 //! - [`run`]: runs titan and collects the results.
 //! - [`rules`]: checks the outputs, and which tasks ran.
 //! - [`dry_run`]: checks the predictions of `--dry-run`.
+//! - [`recovery`]: checks `resume --recover` on the same pipelines.
 
 mod batch_file;
 mod dry_run;
@@ -18,6 +19,7 @@ mod edit;
 mod model;
 mod pipeline;
 mod project;
+mod recovery;
 mod rules;
 mod run;
 
@@ -76,7 +78,7 @@ fn check_seed(seed: u64, placement: Placement, counts: &mut CheckCounts) -> Resu
     Ok(())
 }
 
-fn check_seeds(placement: Placement) {
+fn check_seeds(placement: Placement, check_seed: fn(u64, Placement, &mut CheckCounts) -> Result<(), String>) {
     let mut counts = CheckCounts::new();
     let mut failed_seeds = Vec::new();
     for seed in selected_seeds().filter(|seed| seed % 2 == placement as u64) {
@@ -92,10 +94,20 @@ fn check_seeds(placement: Placement) {
 
 #[test]
 fn local_reuse_matches_clean_run_and_runs_only_affected_tasks() {
-    check_seeds(Placement::Local);
+    check_seeds(Placement::Local, check_seed);
 }
 
 #[test]
 fn reuse_on_hosts_matches_clean_run_and_runs_only_affected_tasks() {
-    check_seeds(Placement::Hosts);
+    check_seeds(Placement::Hosts, check_seed);
+}
+
+#[test]
+fn local_recovery_runs_all_rows_and_keeps_no_stale_result() {
+    check_seeds(Placement::Local, recovery::check_seed);
+}
+
+#[test]
+fn recovery_on_hosts_runs_all_rows_and_keeps_no_stale_result() {
+    check_seeds(Placement::Hosts, recovery::check_seed);
 }

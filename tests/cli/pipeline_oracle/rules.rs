@@ -136,7 +136,7 @@ fn check_order(tasks: &Tasks, run: &BatchRun) -> Result<(), String> {
     Ok(())
 }
 
-fn check_files(actual: &Files, expected: &Files) -> Result<(), String> {
+pub(super) fn check_files(actual: &Files, expected: &Files) -> Result<(), String> {
     match actual.keys().chain(expected.keys()).find(|path| actual.get(*path) != expected.get(*path)) {
         Some(path) => Err(format!("{path} is {:?}, not {:?}", actual.get(path), expected.get(path))),
         None => Ok(()),

@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 
 use titan_tests::test_env::shell_hosts::write_shell_cluster;
 use titan_tests::test_env::{ProcessOutput, TestEnv, TestProcess};
@@ -30,8 +31,9 @@ impl BatchRun {
 
 /// A project directory and titan's state, which both persist between runs.
 pub(super) struct Workspace {
-    env: TestEnv,
+    pub(super) env: TestEnv,
     placement: Placement,
+    has_task_hook: bool,
 }
 
 impl Workspace {
@@ -40,7 +42,12 @@ impl Workspace {
         if placement == Placement::Hosts {
             write_shell_cluster(&env, &["alpha", "beta"], /* slots */ 2);
         }
-        Self { env, placement }
+        Self { env, placement, has_task_hook: false }
+    }
+
+    /// Makes each task run the script `control/hook` with its label, and add what that prints to its output.
+    pub(super) fn with_task_hook(placement: Placement) -> Self {
+        Self { has_task_hook: true, ..Self::new(placement) }
     }
 
     pub(super) fn project_dir(&self) -> PathBuf {
@@ -58,7 +65,8 @@ impl Workspace {
         format!("{}\n{}", project.source_files()["samples.csv"], self.batch_file(project))
     }
 
-    pub(super) fn run(&self, project: &Project, options: &str) -> BatchRun {
+    /// Writes the project, and returns the `titan batch` command and its arguments.
+    pub(super) fn prepare(&self, project: &Project, options: &str) -> (Command, String) {
         self.write_sources(project);
         let hosts = match self.placement {
             Placement::Local => "--local -j3",
@@ -73,6 +81,11 @@ impl Workspace {
         if let Some(Failure::Task(label)) = &project.failure {
             self.env.write(&format!("control/{label}.fail"), "");
         }
+        (command, args)
+    }
+
+    pub(super) fn run(&self, project: &Project, options: &str) -> BatchRun {
+        let (mut command, args) = self.prepare(project, options);
         let outputs_before = self.outputs();
         let process = TestProcess::spawn(&mut command).wait();
         let executions = self.env.read_text("control/log").lines().map(str::to_owned).collect();
@@ -81,7 +94,7 @@ impl Workspace {
     }
 
     fn batch_file(&self, project: &Project) -> String {
-        batch_file::render(project, &self.project_dir(), &self.env.path("control"))
+        batch_file::render(project, &self.project_dir(), &self.env.path("control"), self.has_task_hook)
     }
 
     /// Writes only the files that have changed, so that the others keep their modification times.

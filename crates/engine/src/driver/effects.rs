@@ -169,7 +169,7 @@ impl BatchDriver<'_> {
             ToAgent::Cancel { attempt } | ToAgent::Retire { attempt } if self.staging.withdraw(attempt) => {
                 self.inject_outcome(worker, attempt, AttemptOutcome::Cancelled);
             }
-            ToAgent::Adopt { attempt, task, .. } => {
+            ToAgent::Adopt { attempt, task, received_bytes: 0 } => {
                 self.core.sinks.on_attempt_started(attempt, task);
                 let files = self.job_tasks[task.job.0 as usize].files(task.index).unwrap_or_default();
                 let output_check = OutputCheck::new(&files);

@@ -41,6 +41,7 @@ impl PreparedBatch<'_> {
         let project = ProjectContext {
             root: self.batch.root.clone(),
             batch_started_ms: started_at_ms,
+            journal_repaired_ns: titan_store::journal::damage::repaired_at_ns(self.directory.path()),
             job_display_info,
             jobs_with_successors,
             outputs_become_shared_inputs,

@@ -5,6 +5,7 @@
 //! batch directory.
 
 mod fingerprint;
+mod loss;
 mod queries;
 pub(crate) mod schedule;
 mod task;
@@ -28,6 +29,7 @@ use crate::event::HostId;
 use crate::saved_state::SavedState;
 use crate::status::TaskLifecycle;
 pub use fingerprint::ValuesFingerprint;
+pub(crate) use loss::JournalLoss;
 use schedule::RecoveredSchedule;
 pub(crate) use task::{RecoveredOutcome, RecoveredTask, RecoveredTaskState};
 use values::JobInputs;
@@ -100,6 +102,8 @@ pub struct RecoveredState {
     /// Why the previous manager finished, or `None` if it crashed or handed the running batch over to another manager.
     pub(crate) previous_finish_reason: Option<FinishReason>,
     pub(crate) schedule: RecoveredSchedule,
+    /// The points at which entries are missing, oldest first.
+    pub(crate) losses: Vec<JournalLoss>,
     plan_hash: Option<BlobId>,
     jobs: BTreeMap<JobId, RecoveredJob>,
     pub(crate) tasks: BTreeMap<TaskId, RecoveredTask>,
@@ -225,6 +229,7 @@ impl RecoveredState {
                 // Agents may follow a manager of which this journal knows nothing, and may be running any task.
                 self.epoch = Epoch(self.epoch.0.saturating_add(MAX_LOST_EPOCHS));
                 self.may_be_missing_assignments = true;
+                self.losses.push(JournalLoss::new(self));
                 self.exit = None;
             }
             JournalEntry::CancelRequested => self.is_cancel_requested = true,

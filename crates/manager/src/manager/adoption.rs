@@ -23,6 +23,7 @@ use crate::state::fencing::AwaitedAgent;
 use crate::state::hosts::HostAvailability;
 use crate::state::jobs::TaskState;
 use crate::worker::{AssignedAttempt, AttemptPhase};
+use crate::worker_session::ENTIRE_RESULT_BYTES;
 
 impl Manager {
     /// Returns true if a task is probably running on a host that has not reported yet.
@@ -89,17 +90,43 @@ impl Manager {
     pub(super) fn adopt_attempts(&mut self, worker: WorkerId, offered_attempts: Vec<HeldAttempt>, is_host_clean: bool) {
         let host = self.workers[&worker].host;
         let (known_task_attempts, unknown_task_attempts): (Vec<HeldAttempt>, Vec<HeldAttempt>) =
-            offered_attempts.into_iter().partition(|offered_attempt| self.jobs.contains(offered_attempt.task));
+            offered_attempts.into_iter().partition(|offered_attempt| self.is_known_task(offered_attempt.task));
         known_task_attempts.into_iter().for_each(|offered_attempt| self.adopt_attempt(worker, offered_attempt));
         match is_host_clean {
             true => self.mark_host_clean(host),
             false => self.stop_awaiting_host(host),
         }
-        for HeldAttempt { attempt, task, .. } in unknown_task_attempts {
-            // The task does not exist yet, but its job may grow to include it before the attempt has stopped.
-            self.recovery.expect_attempt(task, attempt, host);
-            self.effects.push(ManagerEffect::Send { worker, message: ToAgent::Forget { attempt } });
+        let mut stopping_attempts = BTreeSet::new();
+        for HeldAttempt { attempt, task, state, .. } in unknown_task_attempts {
+            let must_not_overlap = self.jobs.get(task.job).is_some() && !self.jobs.allows_overlap(task);
+            if must_not_overlap && state != HeldAttemptState::Finished && attempt.epoch < self.config.epoch {
+                self.stop_unknown_attempt(worker, attempt, task);
+                stopping_attempts.insert(attempt);
+            } else {
+                self.effects.push(ManagerEffect::Send { worker, message: ToAgent::Forget { attempt } });
+            }
         }
+        if !is_host_clean {
+            stopping_attempts.clear();
+        }
+        self.recovery.set_stopping_unknown_attempts(host, stopping_attempts);
+    }
+
+    /// Returns true if a task exists, and does not merely stand for the rows of its job.
+    fn is_known_task(&self, task: TaskId) -> bool {
+        self.jobs.contains(task) && !self.jobs[task.job].spec.awaits_rows
+    }
+
+    /// Stops an attempt whose task does not exist yet. If its job grows to include the task, the task is held until the
+    /// agent confirms the stop, which it does only for an attempt that was adopted.
+    fn stop_unknown_attempt(&mut self, worker: WorkerId, attempt: AttemptId, task: TaskId) {
+        self.recovery.expect_attempt(task, attempt, self.workers[&worker].host);
+        if self.jobs.contains(task) {
+            self.hold_for_adoption(task..TaskId { index: task.index + 1, ..task });
+        }
+        let messages =
+            [ToAgent::Adopt { attempt, task, received_bytes: ENTIRE_RESULT_BYTES }, ToAgent::Cancel { attempt }];
+        self.effects.extend(messages.map(|message| ManagerEffect::Send { worker, message }));
     }
 
     /// Stops waiting for a host's report. Tasks whose attempts must not overlap stay held until the host's lease
@@ -114,7 +141,11 @@ impl Manager {
 
     fn adopt_attempt(&mut self, worker: WorkerId, HeldAttempt { attempt, task, state, .. }: HeldAttempt) {
         let has_exited = state == HeldAttemptState::Finished;
-        let should_keep = self.should_keep_attempt(task, worker);
+        let is_stale = self.recovery.is_stale(attempt, task);
+        if is_stale && self.jobs.is_pending(task) {
+            self.record_unknown_effects(task);
+        }
+        let should_keep = !is_stale && self.should_keep_attempt(task, worker);
         // An agent may offer the attempts of previous managers, and the results of those that this manager has lost on
         // its host. It may offer each of them only once.
         let was_lost = has_exited && self.lost_attempts.contains(task, attempt, self.workers[&worker].host);
@@ -146,6 +177,8 @@ impl Manager {
         if !should_keep {
             if !self.jobs.allows_overlap(task) && !self.jobs.state(task).is_done_running() {
                 self.fencing.add_stopping_attempt(task, attempt);
+                self.cancel_requeue(task);
+                self.queue.remove(task);
             }
             return self.effects.push(ManagerEffect::Send { worker, message: ToAgent::Cancel { attempt } });
         }

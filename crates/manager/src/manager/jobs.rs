@@ -18,6 +18,7 @@ impl Manager {
         let task_count = spec.task_count;
         let is_closed = spec.is_closed;
         self.queue.add_job(&spec);
+        self.recovery.add_job(JobId(self.jobs.ids().len() as u32), &spec);
         let job = self.jobs.add(spec, self.recovery.schedule_mut(), &self.services);
         let ManagedJob { spec, excluded_hosts, .. } = &self.jobs[job];
         self.services.add_job(job, spec, &mut self.recovery, self.config.epoch, self.now);

@@ -193,6 +193,8 @@ impl Manager {
             self.effects.push(ManagerEffect::Report(ManagerReport::LateOutcome { attempt, host }));
             if let Some(AssignedAttempt { task, .. }) = assignment {
                 self.reschedule_if_waiting_for(task, attempt);
+            } else if self.recovery.record_unknown_attempt_stopped(host, attempt) {
+                self.mark_host_clean(host);
             }
         }
         self.effects.push(ManagerEffect::Send { worker, message: ToAgent::Acknowledge { attempt } });

@@ -10,10 +10,10 @@ use titan_proto::id::{AttemptId, JobId, TaskId};
 use titan_proto::time::Timestamp;
 
 use crate::effect::{FinishReason, TaskOutcome};
-use crate::event::HostId;
+use crate::event::{HostId, JobSpec};
 use crate::journal::RecoveredState;
-use crate::journal::recovered::RecoveredTask;
 use crate::journal::recovered::schedule::RecoveredSchedule;
+use crate::journal::recovered::{JournalLoss, RecoveredTask};
 
 /// What remains of the previous manager.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -42,6 +42,9 @@ pub(crate) struct RecoveryTracker {
     journaled_attempts: BTreeMap<TaskId, Vec<(AttemptId, HostId)>>,
     /// Hosts that may be running any task, because the journal may be missing assignments.
     uncertain_hosts: BTreeSet<HostId>,
+    losses: Vec<JournalLoss>,
+    /// Attempts of unknown tasks that are being stopped, on the hosts that have no other attempts to account for.
+    stopping_unknown_attempts: BTreeMap<HostId, BTreeSet<AttemptId>>,
     /// Attempts whose outcomes are already journaled, although they did not finish their tasks.
     accounted_attempts: BTreeSet<AttemptId>,
     /// Tasks whose restored attempt count already includes their latest attempt, which may yet be adopted.
@@ -78,6 +81,7 @@ impl RecoveryTracker {
             counted_tasks: recovery.journaled_attempts.keys().copied().filter(is_counted).collect(),
             schedule: recovered.schedule,
             uncertain_hosts,
+            losses: recovered.losses,
             accounted_attempts: recovered.accounted_attempts,
             ..recovery
         }
@@ -115,6 +119,28 @@ impl RecoveryTracker {
     /// Records an attempt that may still be running when its task is resubmitted.
     pub(crate) fn expect_attempt(&mut self, task: TaskId, attempt: AttemptId, host: HostId) {
         self.journaled_attempts.entry(task).or_default().push((attempt, host));
+    }
+
+    pub(crate) fn add_job(&mut self, job: JobId, spec: &JobSpec) {
+        for loss in &mut self.losses {
+            loss.add_job(job, spec);
+        }
+    }
+
+    /// Returns true if an attempt may have had other values or inputs than its task has now.
+    pub(crate) fn is_stale(&self, attempt: AttemptId, task: TaskId) -> bool {
+        self.losses.iter().any(|loss| loss.is_stale(attempt, task))
+    }
+
+    /// Records that a host is clean once these attempts have stopped.
+    pub(crate) fn set_stopping_unknown_attempts(&mut self, host: HostId, attempts: BTreeSet<AttemptId>) {
+        self.stopping_unknown_attempts.insert(host, attempts);
+    }
+
+    /// Returns true if this was the last attempt of an unknown task that the host had to stop.
+    pub(crate) fn record_unknown_attempt_stopped(&mut self, host: HostId, attempt: AttemptId) -> bool {
+        let Some(attempts) = self.stopping_unknown_attempts.get_mut(&host) else { return false };
+        attempts.remove(&attempt) && attempts.is_empty()
     }
 
     /// Returns a service's replicas that have a journaled attempt from before the service's latest update.

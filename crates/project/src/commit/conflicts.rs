@@ -118,6 +118,8 @@ struct ExistingFile {
     matches_input: Option<bool>,
     /// Whether the file has changed since the batch started.
     changed_since_batch_start: bool,
+    /// Whether the file may be an output of which the journal has lost the record. It is backed up and replaced.
+    may_be_lost_output: bool,
     /// Whether a local program has the file open, and would keep writing to the old inode after a replacement. Always
     /// `false` if an independent task wrote the file.
     is_in_use: bool,
@@ -131,7 +133,9 @@ impl ExistingFile {
             // A predecessor that was retried may have written the file again after this task received it.
             FileAuthor::Predecessor(_) => self.matches_input != Some(false),
             FileAuthor::Independent(_) => false,
-            FileAuthor::User => self.matches_input == Some(true) || !self.changed_since_batch_start,
+            FileAuthor::User => {
+                self.matches_input == Some(true) || !self.changed_since_batch_start || self.may_be_lost_output
+            }
         }
     }
 
@@ -373,13 +377,8 @@ impl<'a> ConflictResolver<'a> {
             // A symlink such as `latest` may replace another task's symlink, because that loses no data.
             move_decision(None, is_from_independent_task)
         } else if existing_file.is_replaceable() && (has_compatible_type || !may_hold_user_data) {
-            move_decision(
-                describe_replaced_file(
-                    committed_version,
-                    may_hold_user_data && file.declaration == OutputDeclaration::Undeclared,
-                ),
-                false,
-            )
+            let needs_backup = file.declaration == OutputDeclaration::Undeclared || existing_file.may_be_lost_output;
+            move_decision(describe_replaced_file(committed_version, may_hold_user_data && needs_backup), false)
         } else {
             self.conflict_decision(file, &file.local_path, existing_file.conflicting_task())
         }
@@ -416,7 +415,18 @@ impl<'a> ConflictResolver<'a> {
             || input_version.is_some_and(|input| input.has_hidden_edit(&metadata, || content));
         let is_in_use =
             !matches!(author, FileAuthor::Independent(_)) && metadata.is_file() && has_writer(resolved_path);
-        ExistingFile { metadata, content, author, matches_input, changed_since_batch_start, is_in_use }
+        let ctime_ns = FileStamp::from_metadata(&metadata).ctime_ns;
+        let may_be_lost_output = changed_since_batch_start
+            && self.committer.project.journal_repaired_ns.is_some_and(|repaired_ns| ctime_ns <= repaired_ns);
+        ExistingFile {
+            metadata,
+            content,
+            author,
+            matches_input,
+            changed_since_batch_start,
+            may_be_lost_output,
+            is_in_use,
+        }
     }
 
     /// Returns `true` if the status change time (ctime) of a file is at or after the start of the batch.

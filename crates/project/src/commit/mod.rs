@@ -76,6 +76,9 @@ pub struct ProjectContext {
     /// When the batch started. `None` if the manager runs on a host of a detached batch, where there are no user edits
     /// to detect.
     pub batch_started_ms: Option<u64>,
+    /// When the batch's damaged journal was repaired. A file that has changed before then may be an output whose commit
+    /// the journal has lost, so it cannot be taken for a local edit.
+    pub journal_repaired_ns: Option<i64>,
     pub job_display_info: Vec<JobDisplayInfo>,
     pub jobs_with_successors: BTreeSet<JobId>,
     /// Whether task outputs may replace files among the *shared inputs* of a later job, which all of that job's tasks

@@ -6,7 +6,7 @@
 
 use std::fs::{self, File};
 use std::io;
-use std::os::unix::fs::{FileExt, OpenOptionsExt};
+use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
 use std::path::Path;
 
 use titan_manager::journal::{self, JournalCorruption};
@@ -52,6 +52,12 @@ pub(crate) fn is_shortened(batch_dir: &Path) -> bool {
     // Read the record first, because a running manager lengthens the journal before it updates the record.
     let recorded_bytes = recorded_length(batch_dir);
     batch_dir.join(JOURNAL_FILE).metadata().map_or(0, |metadata| metadata.len()) < recorded_bytes
+}
+
+/// Returns when the journal was last repaired, in nanoseconds since the Unix epoch on the file system's clock.
+pub fn repaired_at_ns(batch_dir: &Path) -> Option<i64> {
+    let metadata = batch_dir.join(BACKUP_FILE).metadata().ok()?;
+    Some(metadata.mtime().saturating_mul(1_000_000_000).saturating_add(metadata.mtime_nsec()))
 }
 
 /// Names the command that continues a batch with a damaged journal.

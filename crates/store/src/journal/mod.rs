@@ -7,7 +7,8 @@
 //! synced or replicated. Appending never blocks. It returns a position, and any action that depends on the entries must
 //! wait until that position is committed.
 
-pub(crate) mod damage;
+pub mod added_values;
+pub mod damage;
 mod wal;
 
 use std::fmt::Debug;

@@ -27,6 +27,17 @@ impl RecoveredState {
         self.jobs.get(&job).is_some_and(|job| job.is_closed)
     }
 
+    /// Returns true if a job's number of tasks is final, and all of them are COMPLETED.
+    pub fn has_completed(&self, job: JobId) -> bool {
+        let is_completed = |task| self.has_finished(task) && self.final_state(task) == Some(TaskLifecycle::Completed);
+        self.is_closed(job) && (0..self.task_count(job)).all(|index| is_completed(TaskId { job, index }))
+    }
+
+    /// Returns true if the batch has continued from an incomplete journal.
+    pub fn has_lost_entries(&self) -> bool {
+        !self.losses.is_empty()
+    }
+
     /// Returns the attempts that may still be running.
     pub fn unfinished_attempts(&self) -> impl Iterator<Item = (AttemptId, TaskId)> {
         self.assigned_attempts

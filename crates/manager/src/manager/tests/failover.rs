@@ -12,6 +12,10 @@ impl ManagerHarness {
     /// Replaces the manager with a new one that has the same configuration, hosts and jobs. No worker has
     /// reconnected yet.
     pub(super) fn fail_over(&mut self) -> &mut Self {
+        self.fail_over_with(self.manager.jobs().cloned().collect())
+    }
+
+    pub(super) fn fail_over_with(&mut self, jobs: Vec<JobSpec>) -> &mut Self {
         let previous_epoch = self.manager.config.epoch;
         let epoch = Epoch(previous_epoch.0 + 1);
         let should_retry_failed = false;
@@ -28,7 +32,7 @@ impl ManagerHarness {
         for &host in previous_manager.hosts.keys() {
             self.launch_host(host);
         }
-        self.submit_all(previous_manager.jobs().cloned().collect())
+        self.submit_all(jobs)
     }
 
     /// Reconnects a two-slot worker whose host runs no attempts.

@@ -44,6 +44,7 @@ mod joins;
 mod leases;
 mod locality;
 mod lost_attempts;
+mod lost_entries;
 mod outages;
 mod quarantines;
 mod replica_replacement;

@@ -213,7 +213,7 @@ fn resume_adopts_running_attempts_and_drops_obsolete_ones() {
     assert!(harness.has_sent(&ToAgent::Adopt { attempt: attempt(1), task: task(0), received_bytes: 0 }));
     // The task of attempt 3 has already completed, so the attempt is cancelled. The task of attempt 9 does not exist.
     assert!(harness.has_sent(&ToAgent::Cancel { attempt: attempt(3) }));
-    assert!(harness.has_sent(&ToAgent::Forget { attempt: attempt(9) }));
+    assert!(harness.has_sent(&ToAgent::Cancel { attempt: attempt(9) }));
     // The agent no longer holds the attempt of task 1, so that task restarts immediately.
     assert_eq!(harness.assignments(), [assignment(WORKER_2, epoch_2_attempt(1), task(1))]);
     harness.complete(WORKER_2, attempt(1));
