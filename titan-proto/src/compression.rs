@@ -5,9 +5,12 @@
 //! compressing at any time. The receiver's [`FrameDecoder`](crate::frame::FrameDecoder) yields the original frames.
 
 use std::io::{Read, Write};
+use std::time::Duration;
 
 use flate2::Compression;
 use flate2::write::DeflateEncoder;
+
+use crate::time::Timestamp;
 
 /// Shorter writes are not worth a call to the compressor.
 const MIN_INPUT_BYTES: usize = 4 << 10;
@@ -16,6 +19,16 @@ pub const MAX_INFLATED_BYTES: usize = 512 << 10;
 const LEVEL: Compression = Compression::new(3);
 /// Maximum number of writes that are sent as they are after an incompressible one.
 const MAX_SKIPPED_WRITES: u32 = 15;
+
+/// A link below this rate is slow enough that compression speeds it up, using a fraction of one core.
+pub const SLOW_LINK_BYTES_PER_S: u64 = 16_000_000;
+/// After queued data has waited for the link, the link counts as saturated for this many times as long. A full window
+/// would be no evidence: a sender that is busy compressing reads its acknowledgments late, and a link with a small
+/// buffer blocks the writes first.
+const SATURATION_PER_WAIT: u32 = 20;
+/// The first milliseconds of waiting do not count, because the pacer needs them to measure a fast link.
+const MIN_SATURATION_LIFETIME: Duration = Duration::from_millis(100);
+const MAX_SATURATION_LIFETIME: Duration = Duration::from_secs(2);
 
 /// Compresses `data`. Returns `None` if that would save little.
 pub fn deflate(data: &[u8]) -> Option<Vec<u8>> {
@@ -31,17 +44,37 @@ pub fn inflate(deflated: &[u8]) -> Option<Vec<u8>> {
     (decoder.read_to_end(&mut data).ok()? <= MAX_INFLATED_BYTES).then_some(data)
 }
 
-/// Chooses the writes that are worth compressing. The longer the data has been incompressible, the fewer it tries.
+/// Chooses the writes that are worth compressing: those that would wait for a slow link. The longer the data has been
+/// incompressible, the fewer it tries.
 #[derive(Debug, Default)]
-pub(crate) struct CompressionBackoff {
+pub(crate) struct CompressionPolicy {
+    /// From when on the queued data waits for the link, if there is any.
+    waiting_since: Option<Timestamp>,
+    saturated_until: Timestamp,
     /// Number of writes that were skipped before the last attempt.
     gap: u32,
     writes_until_attempt: u32,
 }
 
-impl CompressionBackoff {
-    pub(crate) fn should_attempt(&mut self, write_bytes: usize) -> bool {
-        if !(MIN_INPUT_BYTES..=MAX_INFLATED_BYTES).contains(&write_bytes) {
+impl CompressionPolicy {
+    /// Records that the sender leaves data queued while it writes `write_bytes`, which may be 0. The time that a fast link
+    /// needs for them does not count as waiting.
+    pub(crate) fn start_wait(&mut self, now: Timestamp, write_bytes: usize) {
+        self.waiting_since = Some(now + Duration::from_micros(write_bytes as u64 * 1_000_000 / SLOW_LINK_BYTES_PER_S));
+    }
+
+    /// Records that the sender is ready to write again.
+    pub(crate) fn end_wait(&mut self, now: Timestamp) {
+        if let Some(waiting_since) = self.waiting_since.take() {
+            let lifetime = self.saturated_until.since(now) + now.since(waiting_since) * SATURATION_PER_WAIT;
+            self.saturated_until = now + lifetime.min(MAX_SATURATION_LIFETIME);
+        }
+    }
+
+    pub(crate) fn should_attempt(&mut self, now: Timestamp, write_bytes: usize, link_bytes_per_s: Option<f64>) -> bool {
+        let is_slow = link_bytes_per_s.is_some_and(|bytes_per_s| bytes_per_s < SLOW_LINK_BYTES_PER_S as f64);
+        let is_saturated = self.saturated_until.since(now) > MIN_SATURATION_LIFETIME;
+        if !is_slow || !is_saturated || !(MIN_INPUT_BYTES..=MAX_INFLATED_BYTES).contains(&write_bytes) {
             return false;
         }
         let is_due = self.writes_until_attempt == 0;

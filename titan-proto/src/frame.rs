@@ -33,7 +33,8 @@ pub enum FrameKind {
     Control = 1,
     /// A chunk of a data stream, such as a task's output: the stream's ID (`u64`), followed by the data.
     Bulk = 2,
-    /// A standalone acknowledgment, which has neither a payload nor a sequence number.
+    /// A standalone acknowledgment, which has no sequence number. Since protocol version 11, its payload may be the time
+    /// at which the last bulk frame arrived, in microseconds on its receiver's clock (`u64`). Earlier versions ignore it.
     Ack = 3,
 }
 

@@ -46,7 +46,7 @@ pub mod time;
 
 /// Version of the protocol that follows the handshake. A peer with a different version is rejected, except for an agent
 /// of one of the [`ADOPTABLE_VERSIONS`] that is already running the batch.
-pub const PROTOCOL_VERSION: u16 = 10;
+pub const PROTOCOL_VERSION: u16 = 11;
 
 /// The versions that share this encoding. Each lacks the messages that are marked with a later version, such as
 /// "Since version 10". Titan 0.3.0 and 0.4.0 use version 9, and Titan 0.5.0 uses version 10.

@@ -1,53 +1,71 @@
 //! Congestion control for bulk data, such as file contents and task output.
 //!
-//! The *window* limits how many bytes may be in flight (sent, but not yet acknowledged). Its size is the delivery rate
-//! × (round-trip time + 50 ms). A slow link therefore buffers only about 50 ms of bulk data, and control messages are
-//! not stuck behind a long queue.
+//! The pacer keeps the link busy and its queue short, so that control messages are not stuck behind bulk data. It
+//! models the link as a queue that empties at a known rate. Each acknowledgment reports when a frame arrived. That gives
+//! the [delay in the queue](queue_delay) and the [rate](capacity), from which the pacer predicts when the link will have
+//! sent all later frames too. It sends more when that moment is about 40 ms away.
 //!
-//! The delivery rate is sampled as in BBR (Cardwell et al., "BBR: Congestion-Based Congestion Control", 2016): the
-//! bytes delivered between sending a frame and receiving its acknowledgment, divided by that interval.
-//! All sizes are those on the link, after any compression.
+//! The delay is measured against that of an empty queue, so the pacer lets the queue *drain* every ten seconds.
+//! Connections that share a link see it empty together, and from then on they drain at the same time.
+//!
+//! The rate is sampled as in BBR (Cardwell et al., "BBR: Congestion-Based Congestion Control", 2016), but on the
+//! receiver's clock. All sizes are those on the link, after any compression.
+
+mod capacity;
+mod queue_delay;
 
 use std::collections::VecDeque;
 use std::time::Duration;
 
 use crate::time::Timestamp;
+use capacity::{LinkCapacity, LinkSample};
+use queue_delay::QueueDelay;
 
-/// Queuing delay that the window allows on top of the round-trip time.
-const TARGET_QUEUE_DELAY: Duration = Duration::from_millis(50);
-/// Minimum window size. Measuring a rate requires at least two bulk frames in flight.
-pub const MIN_WINDOW_BYTES: u64 = 32 << 10;
+/// A write starts when the predicted queue is shorter than this.
+const REFILL_QUEUE_DELAY: Duration = Duration::from_millis(40);
+/// The same during a drain. A shorter queue would run empty between two ticks of a timer.
+const DRAIN_QUEUE_DELAY: Duration = Duration::from_millis(5);
+/// A write may extend the queue by this much, because large writes cost less CPU time and compress better.
+const WRITE_QUEUE_DELAY: Duration = Duration::from_millis(15);
+/// The queue may also hold this much. It is more time for a slower connection, so the shares of a link converge.
+const FAIRNESS_BYTES: u64 = 4 << 10;
+
+/// The *window* limits the bytes in flight, in case the acknowledgments stop. It has this size before the first sample.
+const MIN_WINDOW_BYTES: u64 = 33 << 10;
 /// Maximum window size, which bounds the memory used by unacknowledged data.
 pub const MAX_WINDOW_BYTES: u64 = 8 << 20;
-/// Window size before the first rate sample.
-const INITIAL_WINDOW_BYTES: u64 = 64 << 10;
-/// How long the lowest measured round-trip time stays valid. It expires because network routes can change.
-const MIN_RTT_LIFETIME: Duration = Duration::from_secs(10);
+/// The window covers a round trip and this much more time.
+const WINDOW_MARGIN: Duration = Duration::from_millis(100);
+/// Less data than this measures only the latency.
+const MIN_SAMPLE_BYTES: u64 = 16 << 10;
+/// Limits on the time that a rate sample covers, which keep the rate finite whatever the peer reports.
+const MIN_SAMPLE_TIME: Duration = Duration::from_micros(100);
+const MAX_SAMPLE_TIME: Duration = Duration::from_secs(60);
 
-/// A link below this rate is slow enough that compression speeds it up, using a fraction of one core.
-pub const SLOW_LINK_BYTES_PER_S: u64 = 16_000_000;
-/// After queued data has waited for the link, the link counts as saturated for this many times as long. A full window
-/// would be no evidence: a sender that is busy compressing reads its acknowledgments late, and a link with a small
-/// buffer blocks the writes first.
-const SATURATION_PER_WAIT: u32 = 20;
-const MAX_SATURATION_LIFETIME: Duration = Duration::from_secs(2);
+/// The queue is drained after it has not been empty for this long, or for this many round trips if they take longer.
+const DRAIN_INTERVAL: Duration = Duration::from_secs(10);
+const MIN_ROUND_TRIPS_PER_DRAIN: u32 = 8;
+/// How long the queue stays short after a drain's pause, so that other connections can measure it too.
+const DRAIN_HOLD_TIME: Duration = Duration::from_millis(200);
 
-/// Estimates a connection's delivery rate and round-trip time, and limits the bytes in flight accordingly.
+/// Decides when a connection may send bulk frames.
 #[derive(Debug)]
 pub struct Pacer {
     in_flight: VecDeque<InFlightFrame>,
     in_flight_bytes: u64,
-    /// Total number of bytes that the peer has acknowledged.
-    delivered_bytes: u64,
-    /// Time of the last acknowledgment, or of the first send after an idle period.
-    last_delivery_at: Timestamp,
-    rate_bytes_per_s: u64,
-    /// The lowest recent round-trip time, and when it was measured.
-    min_rtt_sample: Option<(Duration, Timestamp)>,
     window_bytes: u64,
-    /// From when on the queued data waits for the link, if there is any.
-    waiting_since: Option<Timestamp>,
-    saturated_until: Timestamp,
+    /// The start of the next rate sample.
+    delivery: DeliveryMark,
+    /// The link is not fully used until more than this many bytes have been delivered.
+    underused_until_bytes: u64,
+    queue_delay: QueueDelay,
+    capacity: LinkCapacity,
+    min_rtt: Duration,
+    /// When the link had sent the last acknowledged frame.
+    acked_departure: Timestamp,
+    /// When the link is predicted to have sent all frames in flight.
+    link_idle_at: Timestamp,
+    last_drain: Option<Drain>,
 }
 
 #[derive(Debug)]
@@ -55,12 +73,42 @@ struct InFlightFrame {
     sequence: u64,
     size_bytes: u64,
     sent_at: Timestamp,
-    /// The pacer's `delivered_bytes` when this frame was sent.
-    prior_delivered_bytes: u64,
-    /// The pacer's `last_delivery_at` when this frame was sent.
-    prior_delivery_at: Timestamp,
-    /// Whether the link was saturated, or more than half of the window in use, when this frame was sent.
+    /// The pacer's `delivery` when this frame was sent.
+    prior_delivery: DeliveryMark,
     is_link_limited: bool,
+}
+
+/// The total number of bytes that the peer had received at some time.
+#[derive(Debug, Clone, Copy)]
+struct DeliveryMark {
+    bytes: u64,
+    time: MarkTime,
+}
+
+#[derive(Debug, Clone, Copy)]
+enum MarkTime {
+    /// The last of the bytes arrived at this time on the peer's clock.
+    Arrival(Timestamp),
+    /// Sending restarted at this local time, after the link was idle.
+    Restart(Timestamp),
+}
+
+#[derive(Debug, Clone, Copy)]
+struct Drain {
+    /// Nothing is sent before this time.
+    paused_until: Timestamp,
+    ends_at: Timestamp,
+}
+
+/// The answer to a request to send a frame.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum SendPermission {
+    /// The frame counts as sent.
+    Granted,
+    /// Ask again at this time, or after an acknowledgment.
+    WaitUntil(Timestamp),
+    /// Ask again after an acknowledgment.
+    WaitForAck,
 }
 
 impl Pacer {
@@ -69,34 +117,72 @@ impl Pacer {
         Self {
             in_flight: VecDeque::new(),
             in_flight_bytes: 0,
-            delivered_bytes: 0,
-            last_delivery_at: now,
-            rate_bytes_per_s: 0,
-            min_rtt_sample: None,
-            window_bytes: INITIAL_WINDOW_BYTES,
-            waiting_since: None,
-            saturated_until: now,
+            window_bytes: MIN_WINDOW_BYTES,
+            delivery: DeliveryMark { bytes: 0, time: MarkTime::Restart(now) },
+            underused_until_bytes: 0,
+            queue_delay: QueueDelay::new(now),
+            capacity: LinkCapacity::new(now),
+            min_rtt: Duration::MAX,
+            acked_departure: now,
+            link_idle_at: now,
+            last_drain: None,
         }
     }
 
-    /// Records a bulk frame as sent if the window allows it. Returns false if the frame has to wait.
-    pub fn try_send(&mut self, now: Timestamp, sequence: u64, size_bytes: usize) -> bool {
-        if !self.in_flight.is_empty() && self.in_flight_bytes + size_bytes as u64 > self.window_bytes {
-            return false;
+    /// Returns the delivery rate, or `None` if it has not been measured yet.
+    pub fn bytes_per_s(&self) -> Option<f64> {
+        self.capacity.bytes_per_s()
+    }
+
+    /// Records a bulk frame as sent, unless it has to wait.
+    pub fn try_send(&mut self, now: Timestamp, sequence: u64, size_bytes: usize) -> SendPermission {
+        let size_bytes = size_bytes as u64;
+        if self.in_flight_bytes + size_bytes > self.window_bytes {
+            return SendPermission::WaitForAck;
         }
-        if self.in_flight.is_empty() {
-            self.last_delivery_at = now;
+        let release_time = self.release_time(now);
+        if now < release_time {
+            return SendPermission::WaitUntil(release_time);
         }
-        self.in_flight_bytes += size_bytes as u64;
-        self.in_flight.push_back(InFlightFrame {
-            sequence,
-            size_bytes: size_bytes as u64,
-            sent_at: now,
-            prior_delivered_bytes: self.delivered_bytes,
-            prior_delivery_at: self.last_delivery_at,
-            is_link_limited: self.in_flight_bytes * 2 > self.window_bytes || now < self.saturated_until,
-        });
-        true
+        let is_link_limited = self.delivery.bytes > self.underused_until_bytes;
+        if self.in_flight.is_empty() && !is_link_limited {
+            self.delivery.time = MarkTime::Restart(now);
+        }
+        let prior_delivery = self.delivery;
+        self.in_flight.push_back(InFlightFrame { sequence, size_bytes, sent_at: now, prior_delivery, is_link_limited });
+        self.in_flight_bytes += size_bytes;
+        self.link_idle_at = self.link_idle_at.max(now) + self.sending_time(size_bytes);
+        if self.active_drain(now).is_some() {
+            self.on_underused();
+        }
+        SendPermission::Granted
+    }
+
+    /// Returns the earliest time at which the next frame may be sent.
+    fn release_time(&self, now: Timestamp) -> Timestamp {
+        let continues_write = self.in_flight.back().is_some_and(|frame| frame.sent_at == now);
+        let write_delay = if continues_write { WRITE_QUEUE_DELAY } else { Duration::ZERO };
+        match self.active_drain(now) {
+            Some(drain) if self.in_flight.is_empty() => drain.paused_until,
+            Some(drain) => drain.paused_until.max(self.link_idle_at - DRAIN_QUEUE_DELAY),
+            None if self.in_flight.is_empty() => now,
+            None => self.link_idle_at - REFILL_QUEUE_DELAY - write_delay - self.sending_time(FAIRNESS_BYTES),
+        }
+    }
+
+    fn active_drain(&self, now: Timestamp) -> Option<Drain> {
+        self.last_drain.filter(|drain| now < drain.ends_at)
+    }
+
+    /// Returns how long `size_bytes` occupy the link, or zero if the rate is unknown.
+    fn sending_time(&self, size_bytes: u64) -> Duration {
+        let bytes_per_s = self.capacity.sending_bytes_per_s();
+        bytes_per_s.map_or(Duration::ZERO, |bytes_per_s| Duration::from_secs_f64(size_bytes as f64 / bytes_per_s))
+    }
+
+    /// Records that the sender leaves capacity unused, so that the resulting low samples do not lower the rate.
+    pub fn on_underused(&mut self) {
+        self.underused_until_bytes = self.delivery.bytes + self.in_flight_bytes;
     }
 
     /// Scales the sizes of the frames from `first_sequence` onward by `compressed_bytes / original_bytes`.
@@ -106,127 +192,84 @@ impl Pacer {
             self.in_flight_bytes = self.in_flight_bytes - frame.size_bytes + size_bytes;
             frame.size_bytes = size_bytes;
         }
+        self.underused_until_bytes = self.underused_until_bytes.min(self.delivery.bytes + self.in_flight_bytes);
+        self.predict_idle_time();
     }
 
-    /// Records that the sender leaves data queued while it writes `write_bytes`, which may be 0. The time that a fast link
-    /// needs for them does not count as waiting.
-    pub fn start_wait(&mut self, now: Timestamp, write_bytes: usize) {
-        self.waiting_since = Some(now + Duration::from_micros(write_bytes as u64 * 1_000_000 / SLOW_LINK_BYTES_PER_S));
-    }
-
-    /// Returns true if the link is slow, and the sender has recently spent time waiting for it.
-    pub fn is_slow_and_saturated(&self, now: Timestamp) -> bool {
-        (1..SLOW_LINK_BYTES_PER_S).contains(&self.rate_bytes_per_s) && now < self.saturated_until
-    }
-
-    /// Records that the sender is ready to write again.
-    pub fn end_wait(&mut self, now: Timestamp) {
-        if let Some(waiting_since) = self.waiting_since.take() {
-            let lifetime = self.saturated_until.since(now) + now.since(waiting_since) * SATURATION_PER_WAIT;
-            self.saturated_until = now + lifetime.min(MAX_SATURATION_LIFETIME);
-        }
-    }
-
-    /// Records that the peer has received all frames up to `sequence`. Returns the number of newly delivered bytes.
-    pub fn on_acknowledged(&mut self, now: Timestamp, sequence: u64) -> u64 {
-        let prior_delivered_bytes = self.delivered_bytes;
+    /// Records that the peer has received all frames up to `sequence`, and the last bulk frame among them at
+    /// `arrived_at` on its own clock. Returns the number of newly delivered bytes.
+    pub fn on_acknowledged(&mut self, now: Timestamp, sequence: u64, arrived_at: Timestamp) -> u64 {
+        let mut acked_bytes = 0;
         let mut newest_acked = None;
         while let Some(frame) = self.in_flight.pop_front_if(|frame| frame.sequence <= sequence) {
-            self.in_flight_bytes -= frame.size_bytes;
-            self.delivered_bytes += frame.size_bytes;
+            acked_bytes += frame.size_bytes;
             newest_acked = Some(frame);
         }
-        let acked_bytes = self.delivered_bytes - prior_delivered_bytes;
-        if let Some(frame) = newest_acked {
-            self.last_delivery_at = now;
-            // Grow no faster than TCP's slow start. A link may pass a short burst far above its sustained rate.
-            let max_window_bytes = self.window_bytes + acked_bytes;
-            self.update_window(now, &frame);
-            self.window_bytes = self.window_bytes.min(max_window_bytes);
+        let Some(frame) = newest_acked else { return 0 };
+        self.in_flight_bytes -= acked_bytes;
+        self.delivery = DeliveryMark { bytes: self.delivery.bytes + acked_bytes, time: MarkTime::Arrival(arrived_at) };
+
+        let rtt = now.since(frame.sent_at);
+        let queue_delay = self.queue_delay.add_sample(now, frame.sent_at, arrived_at).min(rtt);
+        let path_rtt = rtt.saturating_sub(queue_delay);
+        self.min_rtt = self.min_rtt.min(path_rtt);
+        let sample_bytes = self.delivery.bytes - frame.prior_delivery.bytes;
+        if sample_bytes >= MIN_SAMPLE_BYTES || (frame.is_link_limited && sample_bytes > 0) {
+            let sample_time = match frame.prior_delivery.time {
+                MarkTime::Arrival(prior_arrival) => arrived_at.since(prior_arrival),
+                MarkTime::Restart(restarted_at) => now.since(restarted_at),
+            };
+            // A receiver that was busy reports many arrivals at once.
+            let sample_time = sample_time.max(path_rtt / 2).clamp(MIN_SAMPLE_TIME, MAX_SAMPLE_TIME);
+            let sample = LinkSample {
+                sent_at: frame.sent_at,
+                bytes_per_s: sample_bytes as f64 / sample_time.as_secs_f64(),
+                new_share: acked_bytes as f64 / sample_bytes as f64,
+                queue_delay,
+                path_rtt,
+                is_link_limited: frame.is_link_limited,
+            };
+            self.capacity.add_sample(now, &sample);
+        }
+        self.acked_departure = frame.sent_at + queue_delay + self.sending_time(frame.size_bytes);
+        self.predict_idle_time();
+        self.update_window(acked_bytes);
+        if self.is_drain_due(now, rtt) {
+            self.start_drain(now, rtt);
         }
         acked_bytes
     }
 
-    /// Updates the round-trip time, the delivery rate and the window from `frame`, which has just been acknowledged.
-    fn update_window(&mut self, now: Timestamp, frame: &InFlightFrame) {
-        let rtt = now.since(frame.sent_at);
-        match self.min_rtt_sample {
-            Some((min_rtt, measured_at)) if rtt > min_rtt && now.since(measured_at) < MIN_RTT_LIFETIME => {}
-            _ => self.min_rtt_sample = Some((rtt, now)),
+    fn predict_idle_time(&mut self) {
+        let Some(bytes_per_s) = self.capacity.sending_bytes_per_s() else { return };
+        self.link_idle_at = self.acked_departure;
+        for frame in &self.in_flight {
+            let sending_time = Duration::from_secs_f64(frame.size_bytes as f64 / bytes_per_s);
+            self.link_idle_at = self.link_idle_at.max(frame.sent_at) + sending_time;
         }
-        let interval_us = now.since(frame.prior_delivery_at).as_micros().max(1);
-        let interval_bytes = u128::from(self.delivered_bytes - frame.prior_delivered_bytes);
-        let rate_sample = u64::try_from(interval_bytes * 1_000_000 / interval_us).unwrap_or(u64::MAX);
-        if rate_sample > self.rate_bytes_per_s {
-            self.rate_bytes_per_s = rate_sample;
-        } else if frame.is_link_limited {
-            // Lower the rate gradually, and only if the link was well used: a sample from a mostly idle link
-            // underestimates its capacity.
-            self.rate_bytes_per_s -= (self.rate_bytes_per_s - rate_sample) / 8;
-        }
-        let target_delay = self.min_rtt() + TARGET_QUEUE_DELAY;
-        let window_bytes = u128::from(self.rate_bytes_per_s) * target_delay.as_micros() / 1_000_000;
-        self.window_bytes = u64::try_from(window_bytes).unwrap_or(u64::MAX).clamp(MIN_WINDOW_BYTES, MAX_WINDOW_BYTES);
     }
 
-    /// Returns the lowest recent round-trip time, or zero before the first sample.
-    fn min_rtt(&self) -> Duration {
-        self.min_rtt_sample.map_or(Duration::ZERO, |(min_rtt, _)| min_rtt)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    const FRAME_BYTES: usize = 16 << 10;
-
-    /// Sends as fast as the pacer allows over a simulated link.
-    ///
-    /// Returns the maximum queuing delay and the link utilization, both measured over the second half of `duration`.
-    fn simulate_link(rate_bytes_per_s: u64, rtt: Duration, duration: Duration) -> (Duration, f64) {
-        let mut now = Timestamp::default();
-        let mut pacer = Pacer::new(now);
-        let mut link_idle_at = now;
-        let mut pending_acks: VecDeque<(Timestamp, u64)> = VecDeque::new();
-        let mut sequence = 0;
-        let mut max_queue_delay = Duration::ZERO;
-        let mut sent_bytes = 0;
-        let end = now + duration;
-        let warmup_end = now + duration / 2;
-        while now < end {
-            while pacer.try_send(now, sequence + 1, FRAME_BYTES) {
-                sequence += 1;
-                let transmit_at = link_idle_at.max(now);
-                if now > warmup_end {
-                    max_queue_delay = max_queue_delay.max(transmit_at.since(now));
-                    sent_bytes += FRAME_BYTES as u64;
-                }
-                link_idle_at = transmit_at + Duration::from_micros(FRAME_BYTES as u64 * 1_000_000 / rate_bytes_per_s);
-                pending_acks.push_back((link_idle_at + rtt, sequence));
-            }
-            let (acked_at, acked_sequence) = pending_acks.pop_front().unwrap();
-            now = acked_at;
-            pacer.on_acknowledged(now, acked_sequence);
-        }
-        (max_queue_delay, sent_bytes as f64 / (rate_bytes_per_s as f64 * duration.as_secs_f64() / 2.0))
+    fn update_window(&mut self, acked_bytes: u64) {
+        let Some(bytes_per_s) = self.capacity.sending_bytes_per_s() else { return };
+        let needed_bytes = (bytes_per_s * (self.capacity.path_rtt() + WINDOW_MARGIN).as_secs_f64()) as u64;
+        // Grow no faster than TCP's slow start. A link may pass a short burst far above its sustained rate.
+        let max_window_bytes = (self.window_bytes + acked_bytes).min(MAX_WINDOW_BYTES);
+        self.window_bytes = needed_bytes.saturating_add(MIN_WINDOW_BYTES).min(max_window_bytes);
     }
 
-    #[test]
-    fn pacer_saturates_link_with_short_queue_delay() {
-        for (rate_bytes_per_s, rtt_ms, duration_s, max_queue_delay_ms, min_utilization) in [
-            (1 << 20, 40, 20, 120, 0.9),
-            (40 << 20, 100, 20, 120, 0.9),
-            // At this rate, even the minimum window takes half a second to transmit.
-            (64 << 10, 300, 60, 800, 0.8),
-        ] {
-            let (queue_delay, utilization) =
-                simulate_link(rate_bytes_per_s, Duration::from_millis(rtt_ms), Duration::from_secs(duration_s));
-            assert!(
-                queue_delay < Duration::from_millis(max_queue_delay_ms),
-                "{rate_bytes_per_s} bytes/s: {queue_delay:?}"
-            );
-            assert!(utilization > min_utilization, "{rate_bytes_per_s} bytes/s: {utilization}");
-        }
+    fn is_drain_due(&self, now: Timestamp, rtt: Duration) -> bool {
+        // A connection that starts on a busy link has never seen it empty, so it drains as soon as it has its share.
+        let has_just_started = self.last_drain.is_none() && !self.capacity.is_probing();
+        has_just_started || self.queue_delay.base_age(now) > DRAIN_INTERVAL.max(rtt * MIN_ROUND_TRIPS_PER_DRAIN)
+    }
+
+    fn start_drain(&mut self, now: Timestamp, rtt: Duration) {
+        self.queue_delay.start_period(now);
+        // The base may include a queue of other connections. That queue is part of the round trip, so a pause of half a
+        // round trip removes much of it. On a nearby link, it costs nothing.
+        let extra_pause = self.min_rtt / 2;
+        let paused_until = self.link_idle_at.clamp(now, now + rtt) + extra_pause;
+        self.last_drain = Some(Drain { paused_until, ends_at: paused_until + extra_pause + DRAIN_HOLD_TIME });
+        self.on_underused();
     }
 }

@@ -8,8 +8,8 @@
 //! connection.
 //!
 //! A *control* frame carries one message. A *bulk* frame carries a chunk of a numbered data stream, such as a task's
-//! output. Control frames take priority over bulk frames. Bulk frames are small, and the [`Pacer`] limits how many of
-//! their bytes are in flight.
+//! output. Control frames take priority over bulk frames. Bulk frames are small, and the [`Pacer`] decides when they
+//! are sent.
 //!
 //! The caller may [compress](frame::compress) each write for which [`Session::should_compress`] returns true.
 //!
@@ -21,10 +21,10 @@ use std::time::Duration;
 
 use bytes::{Buf, Bytes};
 
-use crate::compression::CompressionBackoff;
+use crate::compression::CompressionPolicy;
 use crate::frame::{self, Frame, FrameKind};
 use crate::handshake::GOODBYE;
-use crate::pacer::Pacer;
+use crate::pacer::{Pacer, SendPermission};
 use crate::time::Timestamp;
 
 /// Maximum data length of a bulk frame. One frame takes 16 ms at 1 MB/s, so it does not delay control frames for long.
@@ -57,18 +57,22 @@ pub struct Session {
     delivered_link_bytes: u64,
     is_bulk_paused: bool,
     /// `None` unless compression is enabled.
-    compression: Option<CompressionBackoff>,
+    compression: Option<CompressionPolicy>,
     /// The first sequence number and the length of the last write.
     last_write: (u64, usize),
     /// Number of frames at the front of `unacked_frames` that were sent on the current connection. This is also the
     /// index of the next frame to retransmit.
     in_flight_frame_count: usize,
     pacer: Pacer,
+    /// The pacer's last answer in the latest call to [`Session::poll_transmit`].
+    send_permission: SendPermission,
     heartbeat_interval: Duration,
     /// When the last heartbeat was sent. Any new control or bulk frame also counts as a heartbeat.
     last_heartbeat_at: Timestamp,
     /// Whether a received frame has yet to be acknowledged.
     is_ack_pending: bool,
+    /// When the last bulk frame arrived, until that has been reported to the peer's pacer.
+    unreported_bulk_arrival: Option<Timestamp>,
     goodbye_state: GoodbyeState,
 }
 
@@ -147,9 +151,11 @@ impl Session {
             last_write: (0, 0),
             in_flight_frame_count: 0,
             pacer: Pacer::new(now),
+            send_permission: SendPermission::Granted,
             heartbeat_interval,
             last_heartbeat_at: now,
             is_ack_pending: false,
+            unreported_bulk_arrival: None,
             goodbye_state: GoodbyeState::NotRequested,
         }
     }
@@ -168,16 +174,16 @@ impl Session {
     /// must then call [`Session::on_compressed`] before it polls again.
     pub fn should_compress(&mut self, now: Timestamp) -> bool {
         let (_, write_bytes) = self.last_write;
-        let backoff = self.compression.as_mut().filter(|_| self.pacer.is_slow_and_saturated(now));
-        backoff.is_some_and(|backoff| backoff.should_attempt(write_bytes))
+        let link_bytes_per_s = self.pacer.bytes_per_s();
+        self.compression.as_mut().is_some_and(|policy| policy.should_attempt(now, write_bytes, link_bytes_per_s))
     }
 
     /// Records the length of the last write after compression.
     pub fn on_compressed(&mut self, now: Timestamp, compressed_bytes: usize) {
         self.start_wait(now, compressed_bytes);
         let (first_sequence, write_bytes) = self.last_write;
-        if let Some(backoff) = &mut self.compression {
-            backoff.on_attempt(compressed_bytes < write_bytes);
+        if let Some(policy) = &mut self.compression {
+            policy.on_attempt(compressed_bytes < write_bytes);
             self.pacer.on_compressed(first_sequence, write_bytes, compressed_bytes);
         }
     }
@@ -225,10 +231,12 @@ impl Session {
     /// # Errors
     /// Fails if the frame violates the protocol. The caller must then close the connection.
     pub fn on_frame(&mut self, now: Timestamp, frame: Frame) -> Result<IncomingPayload, SessionError> {
-        self.on_acknowledged(now, frame.ack_sequence)?;
         if frame.kind == FrameKind::Ack {
+            let bulk_arrival = frame.payload.first_chunk().copied().map(u64::from_le_bytes).map(Timestamp::from_micros);
+            self.on_acknowledged(now, frame.ack_sequence, bulk_arrival)?;
             return Ok(IncomingPayload::Empty);
         }
+        self.on_acknowledged(now, frame.ack_sequence, None)?;
         let expected = self.last_received + 1;
         if frame.sequence != expected {
             return Err(SessionError::OutOfOrder { expected, received: frame.sequence });
@@ -236,10 +244,18 @@ impl Session {
         let incoming = parse_payload(frame)?;
         self.last_received = expected;
         self.is_ack_pending = true;
+        if let IncomingPayload::Bulk { .. } = incoming {
+            self.unreported_bulk_arrival = Some(now);
+        }
         Ok(incoming)
     }
 
-    fn on_acknowledged(&mut self, now: Timestamp, sequence: u64) -> Result<(), SessionError> {
+    fn on_acknowledged(
+        &mut self,
+        now: Timestamp,
+        sequence: u64,
+        bulk_arrival: Option<Timestamp>,
+    ) -> Result<(), SessionError> {
         let last_acked = self.last_acked();
         let last_sent = last_acked + self.in_flight_frame_count as u64;
         if sequence > last_sent {
@@ -254,7 +270,8 @@ impl Session {
                 self.delivered_bulk_bytes += data.len() as u64;
             }
         }
-        self.delivered_link_bytes += self.pacer.on_acknowledged(now, sequence);
+        // A peer before protocol version 11 reports no arrival times, so the pacer sees the delay of both directions.
+        self.delivered_link_bytes += self.pacer.on_acknowledged(now, sequence, bulk_arrival.unwrap_or(now));
         Ok(())
     }
 
@@ -276,10 +293,11 @@ impl Session {
         if peer_last_received < self.last_acked() {
             return Err(SessionError::AckRegressed { peer_last_received });
         }
-        self.on_acknowledged(now, peer_last_received)?;
+        self.on_acknowledged(now, peer_last_received, None)?;
         self.in_flight_frame_count = 0;
         self.pacer = Pacer::new(now);
         self.is_ack_pending = false;
+        self.unreported_bulk_arrival = None;
         Ok(())
     }
 
@@ -296,18 +314,30 @@ impl Session {
             }
             GoodbyeState::NotRequested => {}
         }
-        self.pacer.end_wait(now);
-        let is_heartbeat_due = self.next_deadline() <= now;
+        if let Some(policy) = &mut self.compression {
+            policy.end_wait(now);
+        }
+        self.send_permission = SendPermission::Granted;
+        let is_heartbeat_due = self.heartbeat_deadline() <= now;
         let first_sequence = self.last_acked() + 1 + self.in_flight_frame_count as u64;
+        if let Some(bulk_arrival) = self.unreported_bulk_arrival.take() {
+            // This comes first, because every other frame acknowledges the same data without the time.
+            let payload = bulk_arrival.as_micros().to_le_bytes();
+            frame::write_frame(FrameKind::Ack, 0, self.last_received, &[&payload], &mut out);
+        }
+        let ack_bytes = out.len();
         self.retransmit(now, &mut out);
         self.transmit_control(now, &mut out);
         self.transmit_bulk(now, &mut out);
         self.transmit_control(now, &mut out);
-        if out.is_empty() && is_heartbeat_due && self.in_flight_frame_count == self.unacked_frames.len() {
+        if out.len() == ack_bytes && is_heartbeat_due && self.in_flight_frame_count == self.unacked_frames.len() {
             self.transmit(OutgoingPayload::Control(Vec::new()), now, &mut out);
         }
         if out.is_empty() && (self.is_ack_pending || is_heartbeat_due) {
             frame::write_frame(FrameKind::Ack, 0, self.last_received, &[], &mut out);
+        }
+        if self.queued_bulk_bytes == 0 || self.is_bulk_paused {
+            self.pacer.on_underused();
         }
         self.start_wait(now, out.len());
         if out.is_empty() {
@@ -322,8 +352,10 @@ impl Session {
     }
 
     fn start_wait(&mut self, now: Timestamp, write_bytes: usize) {
-        if self.queued_bulk_bytes > 0 {
-            self.pacer.start_wait(now, write_bytes);
+        if let Some(policy) = &mut self.compression
+            && self.queued_bulk_bytes > 0
+        {
+            policy.start_wait(now, write_bytes);
         }
     }
 
@@ -331,10 +363,11 @@ impl Session {
         while self.in_flight_frame_count < self.unacked_frames.len() && out.len() < TARGET_WRITE_BYTES {
             let sequence = self.last_acked() + 1 + self.in_flight_frame_count as u64;
             let (payload, _) = &self.unacked_frames[self.in_flight_frame_count];
-            if let OutgoingPayload::Bulk { data, .. } = payload
-                && !self.pacer.try_send(now, sequence, STREAM_ID_BYTES + data.len())
-            {
-                return;
+            if let OutgoingPayload::Bulk { data, .. } = payload {
+                self.send_permission = self.pacer.try_send(now, sequence, STREAM_ID_BYTES + data.len());
+                if self.send_permission != SendPermission::Granted {
+                    return;
+                }
             }
             payload.write_frame(sequence, self.last_received, out);
             self.in_flight_frame_count += 1;
@@ -355,7 +388,8 @@ impl Session {
             let Some(bulk) = self.bulk_queue.front_mut().filter(|_| !self.is_bulk_paused) else { return };
             let length = bulk.data.len().min(MAX_BULK_FRAME_BYTES);
             if length > 0 {
-                if !self.pacer.try_send(now, self.next_sequence, STREAM_ID_BYTES + length) {
+                self.send_permission = self.pacer.try_send(now, self.next_sequence, STREAM_ID_BYTES + length);
+                if self.send_permission != SendPermission::Granted {
                     return;
                 }
                 self.queued_bulk_bytes -= length as u64;
@@ -397,9 +431,16 @@ impl Session {
         streams
     }
 
-    /// Returns when the next heartbeat is due. Call [`Session::poll_transmit`] at that time, even if nothing else
-    /// happens.
+    /// Returns when the next heartbeat or paced bulk frame is due. Call [`Session::poll_transmit`] at that time, even
+    /// if nothing else happens.
     pub fn next_deadline(&self) -> Timestamp {
+        match self.send_permission {
+            SendPermission::WaitUntil(release_time) => release_time.min(self.heartbeat_deadline()),
+            SendPermission::Granted | SendPermission::WaitForAck => self.heartbeat_deadline(),
+        }
+    }
+
+    fn heartbeat_deadline(&self) -> Timestamp {
         self.last_heartbeat_at + self.heartbeat_interval
     }
 
@@ -485,5 +526,9 @@ fn parse_payload(Frame { kind, mut payload, .. }: Frame) -> Result<IncomingPaylo
 
 #[cfg(test)]
 mod compression_tests;
+#[cfg(test)]
+mod link_tests;
+#[cfg(test)]
+mod simulated_link;
 #[cfg(test)]
 mod tests;

@@ -105,6 +105,7 @@ impl StreamPump {
             let has_send_capacity =
                 session.queued_bulk_bytes() < BUFFER_BYTES as u64 && session.unacked_bulk_bytes() < MAX_UNACKED_BYTES;
             from_local.reserve(BUFFER_BYTES / 2);
+            let session_deadline = started_at + session.next_deadline().since(Timestamp::default());
             let next_local_write = to_local.front().cloned().unwrap_or_default();
             tokio::select! {
                 biased;
@@ -132,6 +133,7 @@ impl StreamPump {
                     lock(&traffic).received_bytes += length as u64;
                     stalls_at = Instant::now() + STALL_TIMEOUT;
                 }
+                () = sleep_until(session_deadline), if to_link.is_empty() => {}
                 () = sleep_until(stalls_at), if !session.is_idle() && awaits_link => {
                     return Err(io::ErrorKind::TimedOut.into());
                 }

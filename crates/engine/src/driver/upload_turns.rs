@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use titan_manager::WorkerId;
 use titan_platform::sync::lock;
+use titan_proto::compression::SLOW_LINK_BYTES_PER_S;
 use titan_proto::files::BlobId;
-use titan_proto::pacer::SLOW_LINK_BYTES_PER_S;
 use titan_proto::time::Timestamp;
 use tokio::sync::watch;
 
