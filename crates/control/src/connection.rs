@@ -124,7 +124,7 @@ impl DaemonConnector {
         )?;
         Ok(Self {
             transport: Arc::clone(transport),
-            launch_context: Arc::new(launch_context),
+            launch_context: Arc::new(LaunchContext { reuses_logins: true, ..launch_context }),
             recent_failures: Arc::default(),
         })
     }

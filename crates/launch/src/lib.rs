@@ -111,6 +111,9 @@ pub struct LaunchContext {
     /// The directory for ssh control sockets. `None` if the cluster has neither ssh hosts nor pools.
     pub control_dir: Option<ControlDirectory>,
     pub ssh: SshOptions,
+    /// Whether a launch may use the ssh connection of an earlier one, even of another context. That suits short calls.
+    /// An agent reconnects only when its connection has failed, so it needs a new one.
+    pub reuses_logins: bool,
     /// The locale of tasks on all hosts. If `None`, tasks use the locale of their host.
     pub locale: Option<TaskLocale>,
     /// The batch's ID, used in the names of Slurm jobs and pods.
@@ -139,6 +142,7 @@ impl LaunchContext {
             gateways: GatewayPool::default(),
             control_dir: ControlDirectory::for_cluster(cluster, name, temp_files)?,
             ssh: cluster.ssh.clone(),
+            reuses_logins: false,
             locale: None,
             batch_id: name.to_owned(),
             batch_token: derive_token(RandomState::new().hash_one(0)),

@@ -21,6 +21,8 @@ use super::BatchClient;
 
 /// Time without progress after which the user is notified.
 const NOTICE_DELAY: Duration = Duration::from_millis(1_500);
+/// The same for a detached batch. A login to a distant host takes several seconds.
+const REMOTE_NOTICE_DELAY: Duration = Duration::from_secs(6);
 /// Time without progress after which the request fails.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -95,12 +97,14 @@ impl<'c> ResponseWaiter<'c> {
         std::future::pending::<()>().await;
     }
 
-    /// Notifies the user after [`NOTICE_DELAY`] without progress, and returns an error once the timeout expires.
+    /// Notifies the user after a short time without progress, and returns an error once the timeout expires.
     async fn wait_for_timeout(&self) -> Error {
         let mut progress_signal = self.send_count.subscribe();
         let batch = &self.client.batch;
+        let is_detached = matches!(self.client.owner(), BatchOwner::Hosts(_));
+        let notice_delay = if is_detached { REMOTE_NOTICE_DELAY } else { NOTICE_DELAY };
         // Unlike a plain timeout, a `LaunchDeadline` does not count ssh prompts or uploads of the executable.
-        while LaunchDeadline::after(NOTICE_DELAY).run(progress_signal.changed()).await.is_ok() {}
+        while LaunchDeadline::after(notice_delay).run(progress_signal.changed()).await.is_ok() {}
         let owner = self.client.owner();
         let timeout = response_timeout(&owner);
         if let Some(user_hooks) = &self.client.user_hooks {
@@ -111,7 +115,7 @@ impl<'c> ResponseWaiter<'c> {
                 timeout.as_secs()
             ));
         }
-        let mut remaining_time = timeout - NOTICE_DELAY;
+        let mut remaining_time = timeout - notice_delay;
         while LaunchDeadline::after(remaining_time).run(progress_signal.changed()).await.is_ok() {
             remaining_time = timeout;
         }
@@ -142,7 +146,7 @@ impl BatchClient {
     pub(super) async fn with_slow_response_notice<T>(&self, query: impl Future<Output = T>) -> T {
         let mut query = std::pin::pin!(query);
         if let Some(user_hooks) = &self.user_hooks {
-            match LaunchDeadline::after(NOTICE_DELAY).run(&mut query).await {
+            match LaunchDeadline::after(REMOTE_NOTICE_DELAY).run(&mut query).await {
                 Ok(response) => return response,
                 Err(_) => (user_hooks.notify)(&format!("batch {}: no response from its hosts yet", self.batch.id)),
             }

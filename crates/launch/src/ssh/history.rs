@@ -1,9 +1,9 @@
 //! Remembers the outcome of logins to each ssh destination: a refusal, or a *master* (a shared ssh connection) that the
-//! user has authenticated at the terminal.
+//! user has authenticated at the terminal, or that a recent call to a host daemon has opened.
 //!
 //! This state is global, because one command may connect to a host in several phases, each with its own launchers. A
 //! later phase must not ask for the same password again. Nor may it repeat a refused login, because sshd
-//! (`PerSourcePenalties`) or fail2ban could lock the user out.
+//! (`PerSourcePenalties`) or fail2ban could lock the user out. And it should not spend another ten round trips on a login.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -16,6 +16,7 @@ use titan_config::cluster::SshOptions;
 use titan_fs::create_private_dir_all;
 use titan_platform::sync::lock;
 use titan_proto::hash::sha256_hex;
+use tokio::sync::OwnedMutexGuard;
 
 use super::keys;
 use super::master::SshMaster;
@@ -27,12 +28,20 @@ const INITIAL_BACKOFF: Duration = Duration::from_secs(60);
 const BACKOFF_FACTOR: u32 = 4;
 const MAX_BACKOFF: Duration = Duration::from_secs(3_600);
 
+/// Prefixes of the environment variables that pass a destination's control sockets to a child process.
+const AUTHENTICATED_VAR_PREFIX: &str = "TITAN_SSH_SOCKET_";
+const RECENT_VAR_PREFIX: &str = "TITAN_SSH_RECENT_SOCKET_";
+
 static DESTINATIONS: Mutex<BTreeMap<String, DestinationState>> = Mutex::new(BTreeMap::new());
 
 #[derive(Default)]
 struct DestinationState {
     refusal: Option<(LoginRefusal, LoginBackoff)>,
     authenticated_master: Option<Arc<SshMaster>>,
+    /// A master that needed no prompt. It exits when it has been idle for a few seconds.
+    recent_master: Option<Arc<SshMaster>>,
+    /// Held while such a master logs in.
+    login_lock: Arc<tokio::sync::Mutex<()>>,
 }
 
 /// A login that failed because of the user's credentials or the host's key.
@@ -100,24 +109,37 @@ impl LoginHistory {
 
     /// Stores a connection that the user has authenticated, so that it stays open until this process exits.
     pub(super) fn store_authenticated_master(&self, master: Arc<SshMaster>) {
-        self.with_state(|state| *state = DestinationState { refusal: None, authenticated_master: Some(master) });
+        self.with_state(|state| (state.refusal, state.authenticated_master) = (None, Some(master)));
     }
 
     /// Returns the connection that the user has authenticated, if it is still open.
     pub(super) async fn authenticated_master(&self) -> Option<Arc<SshMaster>> {
-        let master = self.with_state(|state| state.authenticated_master.clone()).or_else(|| self.inherited_master())?;
+        let master = self
+            .with_state(|state| state.authenticated_master.clone())
+            .or_else(|| self.inherited_master(AUTHENTICATED_VAR_PREFIX))?;
         master.is_open().await.then_some(master)
     }
 
-    /// Returns the master that the parent process passed on with [`share_logins`].
-    fn inherited_master(&self) -> Option<Arc<SshMaster>> {
-        let socket = std::env::var_os(self.socket_variable())?;
-        Some(Arc::new(SshMaster::inherited(socket.into())))
+    /// Waits until no other caller is logging in to this destination, so that its master can be used.
+    pub(super) async fn lock_login(&self) -> OwnedMutexGuard<()> {
+        self.with_state(|state| Arc::clone(&state.login_lock)).lock_owned().await
     }
 
-    /// Returns the name of the environment variable that passes this destination's control socket to a child process.
-    fn socket_variable(&self) -> String {
-        format!("TITAN_SSH_SOCKET_{}", self.0)
+    /// Replaces the recent master. The previous one stays open for as long as it has channels.
+    pub(super) fn store_recent_master(&self, master: Arc<SshMaster>) {
+        self.with_state(|state| state.recent_master = Some(master));
+    }
+
+    /// Returns the recent master, unless it has exited. Its connection may still have broken.
+    pub(super) fn recent_master(&self) -> Option<Arc<SshMaster>> {
+        let master = self.with_state(|state| state.recent_master.clone());
+        master.or_else(|| self.inherited_master(RECENT_VAR_PREFIX)).filter(|master| master.socket().exists())
+    }
+
+    /// Returns a master that the parent process passed on with [`share_logins`].
+    fn inherited_master(&self, var_prefix: &str) -> Option<Arc<SshMaster>> {
+        let socket = std::env::var_os(format!("{var_prefix}{}", self.0))?;
+        Some(Arc::new(SshMaster::inherited(socket.into())))
     }
 
     /// Returns the pid of the user's ControlMaster that an earlier command fell back to after a refused login.
@@ -139,15 +161,16 @@ impl LoginHistory {
     }
 }
 
-/// Lets a Titan child process, which cannot prompt, use the connections that the user has authenticated.
+/// Lets a Titan child process, which cannot prompt, use this process's connections.
 pub fn share_logins(command: &mut Command) {
     for (key, state) in lock(&DESTINATIONS).iter() {
-        command.envs(
-            state
-                .authenticated_master
-                .iter()
-                .map(|master| (LoginHistory(key.clone()).socket_variable(), master.socket())),
-        );
+        let masters =
+            [(AUTHENTICATED_VAR_PREFIX, &state.authenticated_master), (RECENT_VAR_PREFIX, &state.recent_master)];
+        for (var_prefix, master) in masters {
+            if let Some(master) = master {
+                command.env(format!("{var_prefix}{key}"), master.socket());
+            }
+        }
     }
 }
 

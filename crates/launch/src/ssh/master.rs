@@ -20,7 +20,7 @@ use super::login::{SshLogin, read_log};
 use super::options::{SSH, SshDestination, SshUserConfig};
 use crate::control_dir::PidFile;
 use crate::prompt::TerminalPrompt;
-use crate::{ControlDirectory, LaunchContext, LaunchError, LaunchErrorKind, child};
+use crate::{ControlDirectory, LaunchError, LaunchErrorKind, child};
 
 /// How long a master outlives its last channel if Titan cannot stop it, as after SIGKILL.
 const IDLE_TIMEOUT_OPTION: &str = "ControlPersist=10s";
@@ -40,12 +40,12 @@ impl SshMaster {
     pub(super) async fn start(
         destination: &SshDestination,
         config: SshUserConfig,
-        context: &LaunchContext,
+        options: &SshOptions,
+        control_dir: &ControlDirectory,
     ) -> Result<Self, LaunchError> {
-        let control_dir = context.require_control_dir()?;
         let name = unique_name();
         let master = Self { socket: control_dir.join(&name), pid_file: OnceLock::new() };
-        let login = SshLogin::new(destination, config, &context.ssh, control_dir.join(&format!("{name}.log")));
+        let login = SshLogin::new(destination, config, options, control_dir.join(&format!("{name}.log")));
         // ssh's own messages go to the log, so stderr receives only the host's banner and the messages of a proxy.
         let stderr_path = control_dir.join(&format!("{name}.banner"));
         let mut command = child::detached_command(SSH);
@@ -189,7 +189,7 @@ fn unique_name() -> String {
 
 /// Returns the control directory for masters that live as long as this process. Its guard process stops them when Titan
 /// exits.
-fn global_control_dir(options: &SshOptions) -> Result<Arc<ControlDirectory>, LaunchError> {
+pub(super) fn global_control_dir(options: &SshOptions) -> Result<Arc<ControlDirectory>, LaunchError> {
     static CONTROL_DIR: Mutex<Option<Arc<ControlDirectory>>> = Mutex::new(None);
     let mut control_dir = lock(&CONTROL_DIR);
     if let Some(control_dir) = &*control_dir {

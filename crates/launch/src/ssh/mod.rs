@@ -16,7 +16,7 @@
 //! - [`login`]: diagnoses failed logins.
 //! - [`banner`]: shows the banner of a host that holds the login.
 //! - [`keys`]: finds keys that need a passphrase.
-//! - [`history`]: remembers refused logins and interactively authenticated connections.
+//! - [`history`]: remembers refused logins and the connections that can be used again.
 
 pub mod banner;
 pub(crate) mod history;
@@ -28,15 +28,16 @@ mod plain;
 
 use std::os::fd::AsFd;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use titan_config::cluster::{Control, Host, SshOptions};
+use tokio::time::timeout;
 
 use crate::bootstrap::{self, AgentSettings};
 use crate::prompt::TerminalLock;
 use crate::{
-    AgentLink, BoxFuture, HostShell, LaunchContext, LaunchError, LaunchErrorKind, Launcher, LinkGuard, StderrTail,
-    child, ssh_errors,
+    AgentLink, BoxFuture, ControlDirectory, HostShell, LaunchContext, LaunchError, LaunchErrorKind, Launcher,
+    LinkGuard, StderrTail, child, ssh_errors,
 };
 use history::{LoginHistory, LoginRefusal};
 use master::SshMaster;
@@ -44,6 +45,8 @@ use options::{SshDestination, SshUserConfig};
 
 /// The remote command that starts a POSIX shell, whatever the user's login shell is.
 const SHELL_COMMAND: &str = "exec /bin/sh";
+/// Opening a channel takes one round trip. A master that needs longer has probably lost its connection.
+const RECENT_MASTER_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Launches agents on a host over ssh.
 pub(crate) struct SshLauncher {
@@ -86,18 +89,13 @@ impl SshLauncher {
         let refusal = match history.recent_refusal().await {
             Some(refusal) => refusal,
             None => {
-                let permit = context.login_limiter.acquire(&config.login_limit_key(), options.max_logins).await;
-                let started_at = Instant::now();
-                let result = SshMaster::start(destination, config.clone(), context).await;
-                drop(permit);
+                let result = if context.reuses_logins {
+                    self.open_on_recent_master(&history, &config, context).await
+                } else {
+                    self.open_on_new_master(&history, &config, context).await
+                };
                 match result {
-                    Ok(master) => {
-                        history.record_success();
-                        let master = Arc::new(master);
-                        // Open the channel at once, because the master's idle timeout is already running.
-                        let open_channel = self.open_channel(Arc::clone(&master), &config, options, started_at);
-                        return tokio::join!(open_channel, master.register(context.require_control_dir()?)).0;
-                    }
+                    Ok(shell) => return Ok(shell),
                     // A refused login has been recorded in the history. Any other error is final.
                     Err(error) => history.recent_refusal().await.ok_or(error)?,
                 }
@@ -110,6 +108,71 @@ impl SshLauncher {
         drop(pacer_permit);
         let master = self.log_in_interactively(&history, refusal, &config, context).await?;
         self.open_channel(master, &config, options, Instant::now()).await
+    }
+
+    /// Opens a shell on a master of its own, which closes with the shell.
+    async fn open_on_new_master(
+        &self,
+        history: &LoginHistory,
+        config: &SshUserConfig,
+        context: &LaunchContext,
+    ) -> Result<HostShell, LaunchError> {
+        let control_dir = context.require_control_dir()?;
+        let (master, started_at) = self.log_in(history, config, context, control_dir).await?;
+        // Open the channel at once, because the master's idle timeout is already running.
+        let open_channel = self.open_channel(Arc::clone(&master), config, &context.ssh, started_at);
+        tokio::join!(open_channel, master.register(control_dir)).0
+    }
+
+    /// Opens a shell on the master of an earlier launch. If that does not respond, logs in and shares the new master.
+    async fn open_on_recent_master(
+        &self,
+        history: &LoginHistory,
+        config: &SshUserConfig,
+        context: &LaunchContext,
+    ) -> Result<HostShell, LaunchError> {
+        let mut failed_socket = None;
+        let login_lock = loop {
+            let login_lock = history.lock_login().await;
+            let master = match history.recent_master() {
+                Some(master) if Some(master.socket()) != failed_socket.as_deref() => master,
+                _ => break login_lock,
+            };
+            drop(login_lock);
+            failed_socket = Some(master.socket().to_owned());
+            let open_channel = self.open_channel(master, config, &context.ssh, Instant::now());
+            if let Ok(Ok(shell)) = timeout(RECENT_MASTER_TIMEOUT, open_channel).await {
+                return Ok(shell);
+            }
+        };
+        // The login that this one has waited for may have been refused.
+        if let Some(refusal) = history.recent_refusal().await {
+            return Err(refusal.error);
+        }
+        let control_dir = master::global_control_dir(&context.ssh)?;
+        let (master, started_at) = self.log_in(history, config, context, &control_dir).await?;
+        let open_channel = self.open_channel(Arc::clone(&master), config, &context.ssh, started_at);
+        let share_master = async {
+            master.register(&control_dir).await;
+            history.store_recent_master(Arc::clone(&master));
+            drop(login_lock);
+        };
+        tokio::join!(open_channel, share_master).0
+    }
+
+    /// Starts a master without prompting. Also returns when the login started.
+    async fn log_in(
+        &self,
+        history: &LoginHistory,
+        config: &SshUserConfig,
+        context: &LaunchContext,
+        control_dir: &ControlDirectory,
+    ) -> Result<(Arc<SshMaster>, Instant), LaunchError> {
+        let _permit = context.login_limiter.acquire(&config.login_limit_key(), context.ssh.max_logins).await;
+        let started_at = Instant::now();
+        let master = SshMaster::start(&self.destination, config.clone(), &context.ssh, control_dir).await?;
+        history.record_success();
+        Ok((Arc::new(master), started_at))
     }
 
     /// Prompts the user to log in at the terminal after a non-interactive login was refused.
