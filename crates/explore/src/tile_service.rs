@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::thread::{self, JoinHandle};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use titan::{Cluster, Error, HostState, Kernel, Parts};
 use titan_platform::sync::lock;
@@ -16,6 +16,9 @@ use super::tile_scheduler::{TileError, TileRequest, TileScheduler};
 /// Amount of work to keep in flight for each *slot* (a host's capacity for one task), so that slots do not idle during
 /// network round trips. It equals eight tiles of 128 × 128 pixels at one sample per pixel.
 const IN_FLIGHT_SAMPLES_PER_SLOT: u64 = 8 * 128 * 128;
+/// That amount covers a round trip of this length. Distant hosts get a multiple of it, up to a limit.
+const COVERED_ROUND_TRIP: Duration = Duration::from_millis(40);
+const MAX_COVERED_ROUND_TRIPS: u64 = 8;
 /// Maximum time that [`ViewHandle::wait_for`] blocks without a state change, so that its caller can check for a
 /// disconnect.
 const WAIT_TIMEOUT: Duration = Duration::from_millis(250);
@@ -34,8 +37,25 @@ pub(super) struct TileServiceState {
     pub(super) scheduler: TileScheduler,
     /// The sequence number and view ID of each page's latest view, by page ID.
     latest_views: BTreeMap<u64, (u64, u64)>,
+    /// When each part in flight was submitted.
+    submission_times: BTreeMap<u32, Instant>,
+    /// The shortest time that a tile has taken. Previews need little computation, so this is about a round trip.
+    min_latency: Option<Duration>,
     /// The error that stopped the batch, if any.
     failure: Option<Error>,
+}
+
+impl TileServiceState {
+    fn record_latency(&mut self, part_id: u32) {
+        if let Some(submitted_at) = self.submission_times.remove(&part_id) {
+            self.min_latency = Some(submitted_at.elapsed().min(self.min_latency.unwrap_or(Duration::MAX)));
+        }
+    }
+
+    fn in_flight_samples_per_slot(&self) -> u64 {
+        let round_trips = self.min_latency.unwrap_or_default().div_duration_f64(COVERED_ROUND_TRIP).ceil() as u64;
+        round_trips.clamp(1, MAX_COVERED_ROUND_TRIPS) * IN_FLIGHT_SAMPLES_PER_SLOT
+    }
 }
 
 /// A handle to an open view. Dropping it cancels the view's outstanding tile requests.
@@ -60,6 +80,7 @@ impl TileService {
             let mut state = self.lock();
             match next_part {
                 Ok(Some(part)) => {
+                    state.record_latency(part.number);
                     let result = part.result.map_err(|reason| TileError::Task { reason });
                     state.scheduler.record_result(part.number, result, part.host.as_deref().unwrap_or_default());
                 }
@@ -113,12 +134,16 @@ impl TileService {
 
     /// Cancels the tiles that no view needs anymore, and submits pending tiles up to the in-flight limit.
     fn dispatch(&self, state: &mut TileServiceState) {
-        state.scheduler.take_unneeded_parts().into_iter().for_each(|part_id| self.parts.cancel(part_id));
+        for part_id in state.scheduler.take_unneeded_parts() {
+            state.submission_times.remove(&part_id);
+            self.parts.cancel(part_id);
+        }
         let total_slots: u32 = self.parts.hosts().iter().map(|host| host.slots).sum();
-        let max_in_flight_samples = u64::from(total_slots.max(1)) * IN_FLIGHT_SAMPLES_PER_SLOT;
+        let max_in_flight_samples = u64::from(total_slots.max(1)) * state.in_flight_samples_per_slot();
         while let Some(request) = state.scheduler.next_request(max_in_flight_samples) {
             let part_id = self.parts.add(&request.kernel_params, request.task_index());
             state.scheduler.record_submitted(part_id, request);
+            state.submission_times.insert(part_id, Instant::now());
         }
     }
 
