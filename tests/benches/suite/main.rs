@@ -7,9 +7,11 @@
 //! - `--runs=N`: number of runs of each benchmark (default 3).
 //! - `--scale=FACTOR`: multiplies the numbers of tasks and files, except in `titan bench` and on the laptop's link.
 //! - `--mbit=RATE`: bandwidth of the laptop's link (default 20).
+//! - `--rtt=MILLISECONDS`: round-trip time of the laptop's link (default: both 30 and 200).
 //! - `--baseline=PATH`: absolute path of the build that `regression` compares with.
 
 mod bench_command;
+mod distance;
 mod growth;
 mod inspection;
 mod latency;
@@ -31,11 +33,12 @@ use titan_bench::{format_table, measure_seconds};
 type Section = (&'static str, &'static str, fn(&mut Suite<'_>) -> io::Result<()>);
 
 /// Number of the first [`SECTIONS`] that make up docs/benchmarks.md.
-const PAGE_SECTION_COUNT: usize = 10;
+const PAGE_SECTION_COUNT: usize = 11;
 
-const SECTIONS: [Section; 16] = [
+const SECTIONS: [Section; 17] = [
     ("tasks", "Tasks", bench_command::measure_tasks),
     ("laptop", "A laptop's link", uplink::compare_with_peers),
+    ("distance", "Distant hosts", distance::measure),
     ("pipelines", "Pipelines", pipelines::measure),
     ("slurm", "Slurm", schedulers::measure_slurm),
     ("detach", "Detached batches", workloads::measure_detach),
@@ -71,7 +74,8 @@ fn main() -> io::Result<ExitCode> {
 
 /// Returns the options, and the section and prefix of each other argument.
 fn parse_args() -> io::Result<(Options, Vec<(String, String)>)> {
-    let mut options = Options { run_count: 3, scale: 1.0, mbit_per_second: 20.0, baseline: None };
+    let mut options =
+        Options { run_count: 3, scale: 1.0, mbit_per_second: 20.0, round_trips_ms: vec![30, 200], baseline: None };
     let mut selectors = Vec::new();
     for arg in env::args().skip(1).filter(|arg| arg != "--bench") {
         let invalid = || {
@@ -83,6 +87,7 @@ fn parse_args() -> io::Result<(Options, Vec<(String, String)>)> {
             ("--runs", count) => options.run_count = positive(count)?.ceil() as usize,
             ("--scale", factor) => options.scale = positive(factor)?,
             ("--mbit", rate) => options.mbit_per_second = positive(rate)?,
+            ("--rtt", millis) => options.round_trips_ms = vec![millis.parse().map_err(|_| invalid())?],
             ("--baseline", path) => options.baseline = Some(path.into()),
             (name, prefix) if SECTIONS.iter().any(|section| section.0 == name) => {
                 selectors.push((name.to_owned(), prefix.to_owned()));

@@ -11,6 +11,7 @@ pub(crate) struct Options {
     pub(crate) run_count: usize,
     pub(crate) scale: f64,
     pub(crate) mbit_per_second: f64,
+    pub(crate) round_trips_ms: Vec<u64>,
     pub(crate) baseline: Option<PathBuf>,
 }
 

@@ -1,5 +1,5 @@
 //! Transfers over the one slow link between a laptop and hosts that are fast to each other. [`check_limits`] counts the
-//! bytes of all [`CASES`], and [`compare_with_peers`] times some of them against other tools.
+//! bytes of all [`CASES`], and [`compare_with_peers`] times some of them against other tools, at each round-trip time.
 //!
 //! A detached case runs `--detach` and then `titan attach`. The hosts already have the executables.
 
@@ -18,11 +18,13 @@ use titan_tests::program::titan_path;
 use titan_tests::test_env::{ProcessOutput, TestProcess};
 use titan_tests::testbed::{LinkTraffic, TestHost, Testbed, poll_until, wait_until};
 
+use crate::distance::WIRE_PATH;
 use crate::script::Shell;
 use crate::suite::{Cost, Quantity, Suite, TIME, TRAFFIC};
 
-const MB: usize = 1_000_000;
+pub(crate) const MB: usize = 1_000_000;
 const CSV_BYTES: usize = 40 * MB;
+const SHORT_CSV_BYTES: usize = 8 * MB;
 /// The size of the incompressible file that is edited, or whose transfer is cut.
 const RANDOM_BYTES: usize = 20 * MB;
 const EDIT_BYTES: usize = 1_000;
@@ -40,14 +42,18 @@ const COMMAND_TIMEOUT: Duration = Duration::from_secs(1_800);
 const UPLOAD_ARGS: [&str; 6] = ["map", "-i", "{}", "cksum", ":::", "data"];
 /// Returns the file `~/data` of a host as the output `copy`.
 const DOWNLOAD_ARGS: [&str; 7] = ["map", "-o", "{}", "-s", "cat ~/data > {}", ":::", "copy"];
+/// Prints that file instead.
+const PRINT_ARGS: [&str; 5] = ["map", "-s", "cat ~/{}", ":::", "data"];
 
 /// Runs a case, verifies its results and returns its limit.
 type Case = fn(&mut Run) -> Limit;
 
-const CASES: [(&str, Case); 20] = [
+const CASES: [(&str, Case); 22] = [
     ("csv-input", csv_input),
     ("csv-output", csv_output),
     ("csv-stdout", csv_stdout),
+    ("csv-short-output", |run| short_csv(run, &DOWNLOAD_ARGS)),
+    ("csv-short-stdout", |run| short_csv(run, &PRINT_ARGS)),
     ("csv-chunks", csv_chunks),
     ("csv-pipe", csv_pipe),
     ("edit-append", |run| edited_input(run, RANDOM_BYTES, 0)),
@@ -163,15 +169,22 @@ enum Interruption {
 }
 
 pub(crate) fn check_limits(suite: &mut Suite<'_>) -> io::Result<()> {
+    for &round_trip_ms in &suite.options.round_trips_ms {
+        check_limits_at(suite, round_trip_ms);
+    }
+    Ok(())
+}
+
+fn check_limits_at(suite: &mut Suite<'_>, round_trip_ms: u64) {
     let mbit_per_second = suite.options.mbit_per_second;
     for (case_name, case) in CASES {
         for (mode_name, mode) in [("attached", Mode::Attached), ("detached", Mode::Detached)] {
             if !suite.selects(case_name) && !suite.selects(mode_name) {
                 continue;
             }
-            let name = format!("{case_name}, {mode_name}");
+            let name = format!("{case_name}, {mode_name}, {round_trip_ms} ms");
             let measure = || {
-                let mut run = Run::new(mode, mbit_per_second);
+                let mut run = Run::new(mode, mbit_per_second, round_trip_ms);
                 let Limit(direction, limit_bytes) = case(&mut run);
                 (direction, direction.bytes(run.final_traffic.unwrap_or_else(|| run.traffic())), limit_bytes)
             };
@@ -188,17 +201,23 @@ pub(crate) fn check_limits(suite: &mut Suite<'_>) -> io::Result<()> {
             suite.add_limited(&format!("{name}, {counted}"), "MB", &[to_megabytes(bytes)], to_megabytes(limit_bytes));
         }
     }
-    Ok(())
 }
 
 pub(crate) fn compare_with_peers(suite: &mut Suite<'_>) -> io::Result<()> {
+    for &round_trip_ms in &suite.options.round_trips_ms {
+        compare_with_peers_at(suite, round_trip_ms)?;
+    }
+    Ok(())
+}
+
+fn compare_with_peers_at(suite: &mut Suite<'_>, round_trip_ms: u64) -> io::Result<()> {
     for Comparison { case_name, mode, title, peer_name, peer_script, quantities } in COMPARISONS {
         if !suite.selects(case_name) {
             continue;
         }
         let (_, case) = CASES.into_iter().find(|(name, _)| *name == case_name).expect("the case exists");
         let runs = suite.repeat(|| {
-            let mut run = Run::new(mode, suite.options.mbit_per_second);
+            let mut run = Run::new(mode, suite.options.mbit_per_second, round_trip_ms);
             case(&mut run);
             let seconds = (run.batch_end.get() - run.start.0).as_secs_f64();
             let titan_cost = Cost { seconds, link_megabytes: run.total_megabytes(), ..Cost::default() };
@@ -206,7 +225,7 @@ pub(crate) fn compare_with_peers(suite: &mut Suite<'_>) -> io::Result<()> {
             let peer_cost = run.testbed.run_script(peer_script)?;
             Ok((titan_cost, Cost { link_megabytes: run.total_megabytes() - titan_cost.link_megabytes, ..peer_cost }))
         })?;
-        suite.add_costs(title, peer_name, quantities, &runs);
+        suite.add_costs(&format!("{round_trip_ms} ms: {title}"), peer_name, quantities, &runs);
     }
     Ok(())
 }
@@ -222,6 +241,7 @@ struct Run {
     /// Number of the testbed's hosts that batches use.
     host_count: usize,
     kbit_per_second: u32,
+    round_trip: Duration,
     /// The time and the traffic at the start of the measurement.
     start: (Instant, LinkTraffic),
     /// The measured traffic, if the measurement has ended before the case.
@@ -231,19 +251,30 @@ struct Run {
 }
 
 impl Run {
-    fn new(mode: Mode, mbit_per_second: f64) -> Self {
+    fn new(mode: Mode, mbit_per_second: f64, round_trip_ms: u64) -> Self {
         let testbed = Testbed::new(4);
         let start = (Instant::now(), testbed.client().traffic());
         // One host makes the bytes of an attached batch independent of placement. A detached batch has three replicas.
         let host_count = if mode == Mode::Attached { 1 } else { 3 };
         let kbit_per_second = (mbit_per_second * 1e3) as u32;
-        Self { testbed, mode, host_count, kbit_per_second, start, final_traffic: None, batch_end: Cell::new(start.0) }
+        let round_trip = Duration::from_millis(round_trip_ms);
+        Self {
+            testbed,
+            mode,
+            host_count,
+            kbit_per_second,
+            round_trip,
+            start,
+            final_traffic: None,
+            batch_end: Cell::new(start.0),
+        }
     }
 
     /// Installs the executables on the hosts, then limits the link and starts counting.
     fn start_measuring(&mut self) {
         self.run_batch(&["map", "--each-host", "true"]);
         self.testbed.client().limit_bandwidth(self.kbit_per_second);
+        self.testbed.client().add_latency(self.round_trip, WIRE_PATH);
         self.start = (Instant::now(), self.testbed.client().traffic());
     }
 
@@ -424,8 +455,18 @@ fn csv_stdout(run: &mut Run) -> Limit {
     let (csv, limit) = csv_with_limit();
     run.write_on_hosts(csv);
     run.start_measuring();
-    assert!(run.run_batch(&["map", "-s", "cat ~/{}", ":::", "data"]) == csv, "stdout differs");
+    assert!(run.run_batch(&PRINT_ARGS) == csv, "stdout differs");
     limit
+}
+
+/// A short transfer is compressed well only if compression starts at once.
+fn short_csv(run: &mut Run, args: &[&str]) -> Limit {
+    let csv = &CSV.0[..SHORT_CSV_BYTES];
+    run.write_on_hosts(csv);
+    run.start_measuring();
+    let stdout = run.run_batch(args);
+    assert!(if stdout.is_empty() { run.read("copy") } else { stdout } == csv, "the result differs");
+    Limit(Direction::Down, filter("gzip -6", csv).len() * 3 / 2)
 }
 
 fn csv_chunks(run: &mut Run) -> Limit {

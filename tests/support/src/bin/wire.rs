@@ -1,5 +1,6 @@
-//! A fault-injecting proxy between this process's stdio and a TCP address or a child process.
+//! A proxy that delays or corrupts data.
 //!
+//! - `wire link MS TAP TAP` passes packets between two existing TAP devices, and delays each by `MS` milliseconds.
 //! - `wire delay MS ADDRESS:PORT` delays all data by `MS` milliseconds. Tests use it as an ssh `ProxyCommand`.
 //! - `wire damage DIR PROGRAM ARGUMENT…` corrupts data on demand. Creating a file named `there` in `DIR` flips one bit
 //!   of the program's input, and creating one named `back` flips one bit of its output. The file is then removed.
@@ -17,17 +18,21 @@ use std::time::{Duration, Instant};
 /// Maximum number of bytes per read.
 const CHUNK_BYTES: usize = 64 << 10;
 /// Maximum number of chunks that wait for their delay to expire.
-const MAX_QUEUED_CHUNKS: usize = 1 << 10;
+const MAX_QUEUED_CHUNKS: usize = 1 << 14;
 
 fn main() -> ExitCode {
     let args: Vec<String> = env::args().skip(1).collect();
     let args: Vec<&str> = args.iter().map(String::as_str).collect();
     let result = match &args[..] {
         ["delay", delay_ms, address] => proxy_with_delay(delay_ms.parse().unwrap_or_default(), address),
+        #[cfg(target_os = "linux")]
+        ["link", delay_ms, first, second] => link_with_delay(delay_ms.parse().unwrap_or_default(), [first, second]),
         ["damage", trigger_dir, program, program_args @ ..] => {
             proxy_with_corruption(Path::new(trigger_dir), program, program_args)
         }
-        _ => Err(io::Error::other("wire delay MS ADDRESS:PORT, or wire damage FOLDER PROGRAM ARGUMENT…")),
+        _ => Err(io::Error::other(
+            "wire link MS TAP TAP, wire delay MS ADDRESS:PORT, or wire damage DIR PROGRAM ARGUMENT…",
+        )),
     };
     match result {
         Ok(()) => ExitCode::SUCCESS,
@@ -48,6 +53,35 @@ fn proxy_with_delay(delay_ms: u64, address: &str) -> io::Result<()> {
         let _ = socket_writer.shutdown(Shutdown::Write);
     });
     copy_with_delay(socket_reader, io::stdout().lock(), delay)
+}
+
+/// Prints a line once both devices are open. Each read from a TAP device returns one packet, and each write sends one.
+#[cfg(target_os = "linux")]
+fn link_with_delay(delay_ms: u64, device_names: [&str; 2]) -> io::Result<()> {
+    let delay = Duration::from_millis(delay_ms);
+    let (first, second) = (open_tap(device_names[0])?, open_tap(device_names[1])?);
+    println!("ready");
+    thread::scope(|scope| {
+        scope.spawn(|| copy_with_delay(&first, &second, delay));
+        copy_with_delay(&second, &first, delay)
+    })
+}
+
+#[cfg(target_os = "linux")]
+#[expect(unsafe_code, reason = "no dependency wraps this ioctl")]
+fn open_tap(name: &str) -> io::Result<fs::File> {
+    use std::os::fd::AsRawFd;
+
+    let device = fs::File::options().read(true).write(true).open("/dev/net/tun")?;
+    let mut ifr_name = [0; libc::IFNAMSIZ];
+    for (slot, byte) in ifr_name[..libc::IFNAMSIZ - 1].iter_mut().zip(name.bytes()) {
+        *slot = byte as libc::c_char;
+    }
+    let ifru_flags = (libc::IFF_TAP | libc::IFF_NO_PI) as libc::c_short;
+    let mut request = libc::ifreq { ifr_name, ifr_ifru: libc::__c_anonymous_ifr_ifru { ifru_flags } };
+    // SAFETY: the descriptor is open, and `TUNSETIFF` accesses only the `ifreq`, which outlives the call.
+    let status = unsafe { libc::ioctl(device.as_raw_fd(), libc::TUNSETIFF, &raw mut request) };
+    if status == 0 { Ok(device) } else { Err(io::Error::last_os_error()) }
 }
 
 /// Copies `reader` to `writer`, delaying each chunk by `delay`.

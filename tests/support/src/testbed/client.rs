@@ -23,6 +23,7 @@ use std::fs;
 use std::ops::Deref;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::time::Duration;
 
 /// Shell script that enters the namespaces of process `$1` and executes the remaining arguments, preserving the working
 /// directory.
@@ -91,6 +92,16 @@ impl ClientMachine {
             let script = network::rate_limit_script(device, kbit_per_second);
             tools::run_checked(self.network_command("sh").args(["-c", &script]));
         }
+    }
+
+    /// Adds `round_trip` to the client's link, once. `wire` is the path of that helper program.
+    pub fn add_latency(&self, round_trip: Duration, wire: &str) {
+        self.add_port_latency(network::CLIENT_PORT, round_trip, wire);
+    }
+
+    pub(super) fn add_port_latency(&self, port: &str, round_trip: Duration, wire: &str) {
+        let script = network::latency_script(port, round_trip, wire);
+        tools::run_checked(self.network_command("sh").args(["-c", &script]));
     }
 
     /// Returns the client's traffic since the testbed started.

@@ -172,6 +172,11 @@ impl TestHost {
         check_tc_output(&self.exec(&script("eth0")))
     }
 
+    /// Adds `round_trip` to the host's link, once per boot. `wire` is the path of that helper program.
+    pub fn add_latency(&self, round_trip: std::time::Duration, wire: &str) {
+        self.client.add_port_latency(&self.bridge_port(), round_trip, wire);
+    }
+
     /// Randomly drops `percent` percent of the packets in each direction, until
     /// [`clear_packet_filters`](Self::clear_packet_filters) is called.
     ///

@@ -7,6 +7,7 @@
 
 use std::fmt::Write as _;
 use std::net::Ipv4Addr;
+use std::time::Duration;
 
 /// Maximum number of hosts in a testbed. A Linux bridge has at most 1,024 ports.
 pub(super) const MAX_HOSTS: usize = 1000;
@@ -22,6 +23,21 @@ pub(super) const CLIENT_PORT: &str = "client";
 /// Returns the shell command that limits the rate at which `device` sends.
 pub(super) fn rate_limit_script(device: &str, kbit_per_second: u32) -> String {
     format!("tc qdisc replace dev {device} root tbf rate {kbit_per_second}kbit burst 16kb latency 200ms")
+}
+
+/// Returns the shell script that detaches `port` from the bridge, and reconnects it through a relay that delays packets.
+/// `wire` is the path of that program. The relay runs until the testbed stops, and the script waits until it is ready.
+pub(super) fn latency_script(port: &str, round_trip: Duration, wire: &str) -> String {
+    let delay_ms = round_trip.as_millis() / 2;
+    format!(
+        "set -e
+        ip link add {port}-br up type bridge forward_delay 0 stp_state 0 mcast_snooping 0
+        for tap in {port}-near {port}-far; do ip tuntap add $tap mode tap; ip link set $tap txqueuelen 10000 up; done
+        ('{wire}' link {delay_ms} {port}-near {port}-far 2>/dev/null &) | grep -q ready
+        ip link set {port}-near master {port}-br
+        ip link set {port}-far master br0
+        ip link set {port} master {port}-br"
+    )
 }
 
 /// Returns the IP address of a node.
