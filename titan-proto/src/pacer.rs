@@ -46,7 +46,9 @@ const MAX_SAMPLE_TIME: Duration = Duration::from_secs(60);
 const DRAIN_INTERVAL: Duration = Duration::from_secs(10);
 const MIN_ROUND_TRIPS_PER_DRAIN: u32 = 8;
 /// How long the queue stays short after a drain's pause, so that other connections can measure it too.
-const DRAIN_HOLD_TIME: Duration = Duration::from_millis(200);
+const DRAIN_HOLD_TIME: Duration = Duration::from_millis(400);
+/// A shorter round trip cannot hide a queue that matters.
+const MIN_RTT_FOR_FIRST_DRAIN: Duration = Duration::from_millis(10);
 
 /// Decides when a connection may send bulk frames.
 #[derive(Debug)]
@@ -214,7 +216,10 @@ impl Pacer {
         let path_rtt = rtt.saturating_sub(queue_delay);
         self.min_rtt = self.min_rtt.min(path_rtt);
         let sample_bytes = self.delivery.bytes - frame.prior_delivery.bytes;
-        if sample_bytes >= MIN_SAMPLE_BYTES || (frame.is_link_limited && sample_bytes > 0) {
+        let is_large_enough = sample_bytes >= MIN_SAMPLE_BYTES || (frame.is_link_limited && sample_bytes > 0);
+        // While all connections drain, each would measure more than its share of the link.
+        let was_draining = self.last_drain.is_some_and(|drain| (drain.paused_until..drain.ends_at).contains(&frame.sent_at));
+        if is_large_enough && !was_draining {
             let sample_time = match frame.prior_delivery.time {
                 MarkTime::Arrival(prior_arrival) => arrived_at.since(prior_arrival),
                 MarkTime::Restart(restarted_at) => now.since(restarted_at),
@@ -260,7 +265,8 @@ impl Pacer {
     fn is_drain_due(&self, now: Timestamp, rtt: Duration) -> bool {
         // A connection that starts on a busy link has never seen it empty, so it drains as soon as it has its share.
         let has_just_started = self.last_drain.is_none() && !self.capacity.is_probing();
-        has_just_started || self.queue_delay.base_age(now) > DRAIN_INTERVAL.max(rtt * MIN_ROUND_TRIPS_PER_DRAIN)
+        let needs_first_drain = has_just_started && self.min_rtt >= MIN_RTT_FOR_FIRST_DRAIN;
+        needs_first_drain || self.queue_delay.base_age(now) > DRAIN_INTERVAL.max(rtt * MIN_ROUND_TRIPS_PER_DRAIN)
     }
 
     fn start_drain(&mut self, now: Timestamp, rtt: Duration) {

@@ -209,18 +209,37 @@ impl DaemonConnection {
         &mut self,
         call: &(impl serde::Serialize + Sync),
     ) -> Result<T, CallError> {
-        let exchange = async {
-            wire::send(&mut *self.link.writer, call).await?;
-            wire::receive::<DaemonReply<T>>(&mut *self.link.reader, REPLY_TIMEOUT).await
-        };
-        match exchange.await {
+        self.send_call(call).await?;
+        self.receive_reply().await
+    }
+
+    pub(crate) fn host_name(&self) -> &str {
+        &self.address.0.name
+    }
+
+    /// Sends a call without waiting for its reply, so that several calls can share one round trip.
+    pub(crate) async fn send_call(&mut self, call: &(impl serde::Serialize + Sync)) -> Result<(), CallError> {
+        match wire::send(&mut *self.link.writer, call).await {
+            Ok(()) => Ok(()),
+            Err(error) => Err(self.explain(error).await),
+        }
+    }
+
+    pub(crate) async fn receive_reply<T: DeserializeOwned>(&mut self) -> Result<T, CallError> {
+        match wire::receive::<DaemonReply<T>>(&mut *self.link.reader, REPLY_TIMEOUT).await {
             Ok(reply) => reply.map_err(CallError::decode),
-            Err(error) if error.kind() == io::ErrorKind::TimedOut => Err(CallError::Timeout),
+            Err(error) => Err(self.explain(error).await),
+        }
+    }
+
+    async fn explain(&mut self, error: io::Error) -> CallError {
+        match error.kind() {
+            io::ErrorKind::TimedOut => CallError::Timeout,
             // A standalone agent responds with its own greeting, which is not a valid frame.
-            Err(error) if error.kind() == io::ErrorKind::InvalidData => Err(CallError::AgentOnly),
-            Err(error) => {
+            io::ErrorKind::InvalidData => CallError::AgentOnly,
+            _ => {
                 let stderr = self.link.stderr.wait_for_text().await;
-                Err(stderr.lines().next_back().map_or(error.into(), |line| CallError::decode(line.to_owned())))
+                stderr.lines().next_back().map_or(error.into(), |line| CallError::decode(line.to_owned()))
             }
         }
     }

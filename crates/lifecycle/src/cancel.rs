@@ -8,7 +8,7 @@ use titan_config::cluster::Host;
 use titan_config::text::printable;
 use titan_config::{Diagnostic, Error, ErrorKind};
 use titan_control::client::{BatchClient, RequestDelivery};
-use titan_control::selection::ResultPart;
+use titan_control::selection::{FileLists, LogSelection, ResultPart};
 use titan_engine::driver::handshake::{AcceptedBuilds, read_hello, rendezvous_name, shut_down_agent};
 use titan_engine::outcome::BatchOutcome;
 use titan_engine::runtime::block_on;
@@ -71,23 +71,31 @@ impl BatchHandle {
                 .is_ok_and(|recovered| recovered.epoch <= Epoch(1) && recovered.unconfirmed_hosts().is_empty());
         let send_cancel_request =
             async |client: BatchClient| client.request(&BatchRequest::Cancel, &RequiredInputs::default()).await;
-        let end_marker = match self.with_client("cancel", send_cancel_request)? {
-            RequestDelivery::Committed => block_on(self.wait_until_stopped())?,
-            RequestDelivery::NoManager => None,
+        let delivery = self.with_client("cancel", send_cancel_request)?;
+        // These steps share one runtime, so that they can share the connections to the hosts.
+        let finish_if_stopped = async {
+            let client = BatchClient::new(&self.stored);
+            let end_marker = match delivery {
+                RequestDelivery::Committed => self.wait_until_stopped(&client).await?,
+                RequestDelivery::NoManager => None,
+            };
+            let Some(end_marker) = end_marker.or_else(|| EndMarker::read(batch_dir)) else { return Ok(None) };
+            if end_marker.state == BatchLifecycle::Cancelled && !was_finished {
+                self.warn_about_unconfirmed_hosts();
+            }
+            self.finish_cancel(&client, end_marker).await.map(Some)
         };
-        let end_marker = match end_marker.or_else(|| EndMarker::read(batch_dir)) {
-            Some(end_marker) => end_marker,
-            None if is_unstarted => return self.finish_cancel(self.record_cancellation(self.open_for_hosts()?)?),
-            None => return self.finish_cancel(self.cancel_interrupted(execute)?),
-        };
-        if end_marker.state == BatchLifecycle::Cancelled && !was_finished {
-            self.warn_about_unconfirmed_hosts();
+        if let Some(outcome) = block_on(finish_if_stopped)? {
+            return Ok(outcome);
         }
-        self.finish_cancel(end_marker)
+        let end_marker =
+            if is_unstarted { self.record_cancellation(self.open_for_hosts()?)? } else { self.cancel_interrupted(execute)? };
+        block_on(self.finish_cancel(&self.client(), end_marker))
     }
 
-    fn finish_cancel(&self, end_marker: EndMarker) -> Result<CancelOutcome, LifecycleError> {
-        Ok(CancelOutcome { has_remote_results: self.retain_results_or_remove_from_hosts(&end_marker)?, end_marker })
+    async fn finish_cancel(&self, client: &BatchClient, end_marker: EndMarker) -> Result<CancelOutcome, LifecycleError> {
+        let has_remote_results = self.retain_results_or_remove_from_hosts(client, &end_marker).await?;
+        Ok(CancelOutcome { has_remote_results, end_marker })
     }
 
     /// Names the hosts that the manager could not reach when it stopped the batch.
@@ -123,8 +131,7 @@ impl BatchHandle {
     }
 
     /// Waits for the batch to stop. Returns `None` if the manager was interrupted before it could stop the batch.
-    async fn wait_until_stopped(&self) -> Result<Option<EndMarker>, LifecycleError> {
-        let client = BatchClient::new(&self.stored);
+    async fn wait_until_stopped(&self, client: &BatchClient) -> Result<Option<EndMarker>, LifecycleError> {
         let wait_for_exit = async {
             timeout(STOP_TIMEOUT, client.wait_for_exit()).await.unwrap_or_else(|_| {
                 let message = "the request is recorded, but the batch has not stopped yet";
@@ -151,7 +158,7 @@ impl BatchHandle {
 
     /// Leaves a cancelled batch on its hosts and returns `true` if it has results to download. Otherwise removes the
     /// batch from its hosts, if it is detached, and returns `false`.
-    fn retain_results_or_remove_from_hosts(&self, end_marker: &EndMarker) -> Result<bool, Error> {
+    async fn retain_results_or_remove_from_hosts(&self, client: &BatchClient, end_marker: &EndMarker) -> Result<bool, Error> {
         let Some(detach_record) = DetachRecord::read(&self.stored.path) else { return Ok(false) };
         // The logs of services count as results.
         let has_services = self.partial_specification()?.batch.jobs.iter().any(|job| job.service.is_some());
@@ -164,8 +171,8 @@ impl BatchHandle {
         else {
             return Ok(false);
         };
-        if let Some(snapshot) = self.current_state_with(ResultPart::Output)?.snapshot {
-            import_from_snapshot(&snapshot.path, &opened.directory)?;
+        if let Some(updater) = client.snapshot(LogSelection::new(ResultPart::Output, FileLists::Omitted)).await? {
+            import_from_snapshot(&updater.snapshot.path, &opened.directory)?;
         }
         let &EndMarker { completion, exit_code, state, at_ms } = end_marker;
         opened.directory.record_exit(BatchExit {
@@ -177,10 +184,8 @@ impl BatchHandle {
         })?;
         let messages = [vec![self.describe_outcome(end_marker)], self.describe_retained_files()].concat();
         output_files::write_messages(&self.stored.path, &messages)?;
-        block_on(async {
-            self.remove_from_hosts(&detach_record).await;
-            Ok(false)
-        })
+        self.remove_from_hosts(client, &detach_record).await;
+        Ok(false)
     }
 
     /// Cancels the unfinished tasks of a batch that has no manager, and stops any agents left on its hosts.

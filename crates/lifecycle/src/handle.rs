@@ -118,12 +118,7 @@ impl BatchHandle {
 
     /// Returns a local directory with the batch's journal, downloading it if the batch is detached.
     pub fn current_state(&self) -> Result<LocalBatchState, Error> {
-        self.current_state_with(ResultPart::Nothing)
-    }
-
-    /// Like [`Self::current_state`], but also downloads a part of every result.
-    pub(crate) fn current_state_with(&self, results: ResultPart) -> Result<LocalBatchState, Error> {
-        let selection = LogSelection::new(results, FileLists::Omitted);
+        let selection = LogSelection::new(ResultPart::Nothing, FileLists::Omitted);
         let take_snapshot =
             async { Ok::<_, Error>(self.client().snapshot(selection).await?.map(|updater| updater.snapshot)) };
         let snapshot = if self.is_detached() { block_on(take_snapshot)? } else { None };
@@ -159,8 +154,8 @@ impl BatchHandle {
     }
 
     /// Removes the batch from its hosts. Call this only after all results have been downloaded.
-    pub(crate) async fn remove_from_hosts(&self, detach_record: &DetachRecord) {
-        let unreachable_hosts = BatchClient::new(&self.stored).release_from_hosts(detach_record).await;
+    pub(crate) async fn remove_from_hosts(&self, client: &BatchClient, detach_record: &DetachRecord) {
+        let unreachable_hosts = client.release_from_hosts(detach_record).await;
         if !unreachable_hosts.is_empty() {
             self.frontend.warn(&format!(
                 "cannot reach {}, which may still have a copy of the batch; remove the copy later with: {}",

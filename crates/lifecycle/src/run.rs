@@ -261,7 +261,7 @@ impl RunFinalizer<'_> {
         presenter.show_outcome(&summary, &run_report, batch_exit.is_some_and(|batch_exit| batch_exit.is_final));
         let publish_result = self.publish_summary(&summary, &run_report, presenter).await;
         if let RunMode::Download(detach_record) = self.mode {
-            self.handle.remove_from_hosts(detach_record).await;
+            self.handle.remove_from_hosts(&BatchClient::new(&self.handle.stored), detach_record).await;
         }
         let result = publish_result
             .and_then(|()| run_report.take_local_error().map_or(Ok(()), |error| Err(LifecycleError::Write(error))));

@@ -25,7 +25,7 @@ mod snapshot;
 mod upload_reporter;
 mod wait;
 
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use titan_config::Error;
@@ -65,11 +65,18 @@ pub struct BatchClient {
     transport: Arc<dyn Transport>,
     user_hooks: Option<UserHooks>,
     is_recovering: bool,
+    /// The most recently used group, which keeps its connections for the next operation.
+    cached_group: Arc<Mutex<Option<CachedGroup>>>,
+}
+
+struct CachedGroup {
+    detach_record: DetachRecord,
+    replicas: Arc<dyn ReplicaGroup>,
 }
 
 impl BatchClient {
     pub fn new(batch: &StoredBatch) -> Self {
-        Self { batch: batch.clone(), transport: Arc::new(DirectTransport), user_hooks: None, is_recovering: false }
+        Self { batch: batch.clone(), transport: Arc::new(DirectTransport), user_hooks: None, is_recovering: false, cached_group: Arc::default() }
     }
 
     #[must_use]
@@ -87,10 +94,16 @@ impl BatchClient {
     }
 
     fn replica_group(&self, detach_record: &DetachRecord) -> Result<Arc<dyn ReplicaGroup>, Error> {
-        Ok(match detach_record.protocol {
+        let mut cached_group = titan_platform::sync::lock(&self.cached_group);
+        if let Some(group) = cached_group.as_ref().filter(|group| group.detach_record == *detach_record) {
+            return Ok(Arc::clone(&group.replicas));
+        }
+        let replicas: Arc<dyn ReplicaGroup> = match detach_record.protocol {
             DaemonProtocol::Raft => Arc::new(RaftGroup::new(&self.transport, detach_record)?),
             DaemonProtocol::Legacy => Arc::new(LegacyGroup::new(&self.transport, detach_record)?),
-        })
+        };
+        *cached_group = Some(CachedGroup { detach_record: detach_record.clone(), replicas: Arc::clone(&replicas) });
+        Ok(replicas)
     }
 
     /// Returns the status of the batch. If the batch is detached and its hosts are unreachable, returns the last known
@@ -136,7 +149,7 @@ impl BatchClient {
         }
     }
 
-    /// Polls the status of a detached batch until `condition` holds. All polls share one login per host.
+    /// Polls the status of a detached batch until `condition` holds.
     pub async fn wait_for_status(
         &self,
         detach_record: &DetachRecord,
@@ -156,17 +169,12 @@ impl BatchClient {
 
     /// Waits until no manager is running the batch. Returns the batch's outcome, or `None` if it was interrupted.
     pub async fn wait_for_exit(&self) -> Result<Option<EndMarker>, Error> {
-        let mut replicas = None;
         loop {
             match self.owner() {
                 BatchOwner::Process(_) | BatchOwner::Handover(_) => sleep(LOCAL_POLL_INTERVAL).await,
                 BatchOwner::Unowned => return Ok(EndMarker::read(&self.batch.path)),
                 BatchOwner::Hosts(detach_record) => {
-                    let replicas = match &replicas {
-                        Some(replicas) => replicas,
-                        None => replicas.insert(self.replica_group(&detach_record)?),
-                    };
-                    match replicas.status().await {
+                    match self.replica_group(&detach_record)?.status().await {
                         Ok(progress @ BatchProgress { end_marker: Some(_), .. }) => {
                             DetachRecord::cache_progress(&self.batch.path, &progress);
                             return Ok(progress.end_marker);

@@ -1,6 +1,7 @@
 //! The client for the Raft group of a detached batch. It finds the group's leader, or explains why there is none.
 
 mod download_meter;
+mod idle_connections;
 mod log_stream;
 mod older_daemons;
 mod result_stream;
@@ -37,6 +38,7 @@ use crate::result_query::ResultQuery;
 use crate::selection::LogSelection;
 use crate::transfer::UploadEntry;
 use crate::wire;
+use idle_connections::IdleConnections;
 use older_daemons::OlderDaemons;
 
 /// How long to wait for the remaining replicas once the leader has responded.
@@ -48,6 +50,8 @@ const GRACE_PERIOD_AFTER_FOLLOWER_REPLY: Duration = Duration::from_secs(2);
 const ELECTION_GRACE_PERIOD: Duration = Duration::from_secs(6);
 /// Interval at which the client checks for a new leader while it waits for a response.
 const LEADER_CHECK_INTERVAL: Duration = Duration::from_secs(2);
+/// How long a used connection has to respond before a new one is tried. A follower may wait 2 s for its leader.
+const IDLE_CONNECTION_TIMEOUT: Duration = Duration::from_secs(4);
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 /// Minimum time between two attempts to restart a daemon.
 const RESTART_INTERVAL: Duration = Duration::from_secs(15);
@@ -60,6 +64,7 @@ pub(super) struct RaftGroup {
     restart_tasks: Mutex<BTreeMap<String, JoinSet<()>>>,
     restart_pacer: Arc<ConnectionPacer>,
     older_daemons: OlderDaemons,
+    idle_connections: IdleConnections,
 }
 
 /// The responses from polling all replicas for their status.
@@ -87,6 +92,7 @@ impl RaftGroup {
             restart_tasks: Mutex::default(),
             restart_pacer: Arc::new(ConnectionPacer::for_launches()),
             older_daemons: OlderDaemons::default(),
+            idle_connections: IdleConnections::default(),
         })
     }
 
@@ -158,7 +164,8 @@ impl RaftGroup {
             let connector = self.connector.clone();
             let daemon_name = self.daemon_name_for(host);
             let host = host.clone();
-            calls.spawn(async move { (query_replica(&connector, &host, &daemon_name).await, host.name) });
+            let idle_connection = self.idle_connections.take(&host.name);
+            calls.spawn(async move { (query_host(&connector, &host, &daemon_name, idle_connection).await, host.name) });
         }
         let mut responses = PollResponses { best_replica: None, host_errors: BTreeMap::new() };
         let mut should_announce_handover = false;
@@ -174,7 +181,9 @@ impl RaftGroup {
                         true => LaunchDeadline::fixed(GRACE_PERIOD_AFTER_LEADER_REPLY),
                         false => LaunchDeadline::after(GRACE_PERIOD_AFTER_FOLLOWER_REPLY),
                     });
-                    responses.add(connection, status);
+                    if let Some(spare_connection) = responses.add(connection, status) {
+                        self.idle_connections.insert(spare_connection);
+                    }
                 }
                 Err(error) => {
                     no_batch_count += usize::from(error.is_no_batch());
@@ -211,6 +220,7 @@ impl RaftGroup {
         loop {
             let (mut connection, status, host_errors) = self.poll_replicas().await?;
             if let Some(progress) = leader_progress(&status, &host_errors) {
+                self.idle_connections.insert(connection);
                 return Ok(progress);
             }
             if Instant::now() >= deadline {
@@ -227,6 +237,7 @@ impl RaftGroup {
                     ..progress
                 });
             }
+            self.idle_connections.insert(connection);
             sleep(RETRY_DELAY).await;
         }
     }
@@ -390,7 +401,8 @@ impl ReplicaGroup for RaftGroup {
 }
 
 impl PollResponses {
-    fn add(&mut self, connection: DaemonConnection, status: ReplicaStatus) {
+    /// Records a response. Returns a connection that is no longer the best one, if any.
+    fn add(&mut self, connection: DaemonConnection, status: ReplicaStatus) -> Option<DaemonConnection> {
         self.host_errors.extend(status.error.clone().map(|error| (status.host.clone(), error)));
         let rank = |status: &ReplicaStatus| {
             let reachable_count = status.replicas.len().saturating_sub(status.unreachable_replicas.len());
@@ -403,22 +415,35 @@ impl PollResponses {
                 reachable_count,
             )
         };
-        if self.best_replica.as_ref().is_none_or(|(_, best)| rank(&status) > rank(best)) {
-            self.best_replica = Some((connection, status));
+        if self.best_replica.as_ref().is_some_and(|(_, best)| rank(&status) <= rank(best)) {
+            return Some(connection);
         }
+        self.best_replica.replace((connection, status)).map(|(previous_connection, _)| previous_connection)
     }
+}
+
+/// Calls [`query_replica`] on `idle_connection`, or else on a new one.
+async fn query_host(
+    connector: &DaemonConnector,
+    host: &Host,
+    daemon_name: &str,
+    idle_connection: Option<DaemonConnection>,
+) -> Result<(DaemonConnection, ReplicaStatus, bool), CallError> {
+    if let Some(connection) = idle_connection
+        && let Ok(Ok(response)) = timeout(IDLE_CONNECTION_TIMEOUT, query_replica(connection)).await
+    {
+        return Ok(response);
+    }
+    query_replica(connector.connect(host, daemon_name).await?).await
 }
 
 /// Notifies one replica that the handover of the batch to its hosts is committed, which starts the replica if
 /// necessary. Then queries its status. The returned flag is `true` if the replica had not been notified before.
-async fn query_replica(
-    connector: &DaemonConnector,
-    host: &Host,
-    daemon_name: &str,
-) -> Result<(DaemonConnection, ReplicaStatus, bool), CallError> {
-    let mut connection = connector.connect(host, daemon_name).await?;
-    let was_unaware_of_handover = connection.call(&DaemonCall::Start).await?;
-    let status = connection.call(&DaemonCall::Describe).await?;
+async fn query_replica(mut connection: DaemonConnection) -> Result<(DaemonConnection, ReplicaStatus, bool), CallError> {
+    connection.send_call(&DaemonCall::Start).await?;
+    connection.send_call(&DaemonCall::Describe).await?;
+    let was_unaware_of_handover = connection.receive_reply().await?;
+    let status = connection.receive_reply().await?;
     Ok((connection, status, was_unaware_of_handover))
 }
 
