@@ -218,7 +218,8 @@ impl Pacer {
         let sample_bytes = self.delivery.bytes - frame.prior_delivery.bytes;
         let is_large_enough = sample_bytes >= MIN_SAMPLE_BYTES || (frame.is_link_limited && sample_bytes > 0);
         // While all connections drain, each would measure more than its share of the link.
-        let was_draining = self.last_drain.is_some_and(|drain| (drain.paused_until..drain.ends_at).contains(&frame.sent_at));
+        let was_draining =
+            self.last_drain.is_some_and(|drain| (drain.paused_until..drain.ends_at).contains(&frame.sent_at));
         if is_large_enough && !was_draining {
             let sample_time = match frame.prior_delivery.time {
                 MarkTime::Arrival(prior_arrival) => arrived_at.since(prior_arrival),

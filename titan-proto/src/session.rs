@@ -47,6 +47,7 @@ pub struct Session {
     unacked_frames: VecDeque<(OutgoingPayload, Timestamp)>,
     /// When the most recently acknowledged frame was first sent.
     last_acked_send_time: Option<Timestamp>,
+    min_round_trip: Option<Duration>,
     /// Bulk bytes that are queued or sent, but not yet acknowledged.
     unacked_bulk_bytes: u64,
     /// Bulk bytes that have not been sent yet.
@@ -142,6 +143,7 @@ impl Session {
             bulk_queue: VecDeque::new(),
             unacked_frames: VecDeque::new(),
             last_acked_send_time: None,
+            min_round_trip: None,
             unacked_bulk_bytes: 0,
             queued_bulk_bytes: 0,
             delivered_bulk_bytes: 0,
@@ -265,6 +267,7 @@ impl Session {
         self.in_flight_frame_count -= newly_acked_count;
         for (payload, sent_at) in self.unacked_frames.drain(..newly_acked_count) {
             self.last_acked_send_time = Some(sent_at);
+            self.min_round_trip = Some(now.since(sent_at).min(self.min_round_trip.unwrap_or(Duration::MAX)));
             if let OutgoingPayload::Bulk { data, .. } = payload {
                 self.unacked_bulk_bytes -= data.len() as u64;
                 self.delivered_bulk_bytes += data.len() as u64;
@@ -296,6 +299,7 @@ impl Session {
         self.on_acknowledged(now, peer_last_received, None)?;
         self.in_flight_frame_count = 0;
         self.pacer = Pacer::new(now);
+        self.min_round_trip = None;
         self.is_ack_pending = false;
         self.unreported_bulk_arrival = None;
         Ok(())
@@ -449,6 +453,11 @@ impl Session {
     /// The peer is known to have been alive after this time.
     pub fn last_acked_send_time(&self) -> Option<Timestamp> {
         self.last_acked_send_time
+    }
+
+    /// Returns the shortest time in which a frame has been acknowledged on the current connection.
+    pub fn min_round_trip(&self) -> Option<Duration> {
+        self.min_round_trip
     }
 
     /// Returns the last sequence number received from the peer. On a reconnect, the handshake reports this number to

@@ -88,12 +88,19 @@ impl BatchHandle {
         if let Some(outcome) = block_on(finish_if_stopped)? {
             return Ok(outcome);
         }
-        let end_marker =
-            if is_unstarted { self.record_cancellation(self.open_for_hosts()?)? } else { self.cancel_interrupted(execute)? };
+        let end_marker = if is_unstarted {
+            self.record_cancellation(self.open_for_hosts()?)?
+        } else {
+            self.cancel_interrupted(execute)?
+        };
         block_on(self.finish_cancel(&self.client(), end_marker))
     }
 
-    async fn finish_cancel(&self, client: &BatchClient, end_marker: EndMarker) -> Result<CancelOutcome, LifecycleError> {
+    async fn finish_cancel(
+        &self,
+        client: &BatchClient,
+        end_marker: EndMarker,
+    ) -> Result<CancelOutcome, LifecycleError> {
         let has_remote_results = self.retain_results_or_remove_from_hosts(client, &end_marker).await?;
         Ok(CancelOutcome { has_remote_results, end_marker })
     }
@@ -158,7 +165,11 @@ impl BatchHandle {
 
     /// Leaves a cancelled batch on its hosts and returns `true` if it has results to download. Otherwise removes the
     /// batch from its hosts, if it is detached, and returns `false`.
-    async fn retain_results_or_remove_from_hosts(&self, client: &BatchClient, end_marker: &EndMarker) -> Result<bool, Error> {
+    async fn retain_results_or_remove_from_hosts(
+        &self,
+        client: &BatchClient,
+        end_marker: &EndMarker,
+    ) -> Result<bool, Error> {
         let Some(detach_record) = DetachRecord::read(&self.stored.path) else { return Ok(false) };
         // The logs of services count as results.
         let has_services = self.partial_specification()?.batch.jobs.iter().any(|job| job.service.is_some());

@@ -227,6 +227,8 @@ pub enum ManagerEvent {
     Message { worker: WorkerId, message: ToManager },
     /// A worker has shown that it is alive without sending a message.
     Heartbeat { worker: WorkerId },
+    /// The round-trip time of a worker's connection has been measured. Until then, it counts as zero.
+    RoundTripMeasured { worker: WorkerId, round_trip: Duration },
     /// A worker's session was lost. Its agent is being relaunched, unless `HostDown` follows.
     ///
     /// If `is_dead` is set, all of the worker's attempts are known to have exited. Otherwise they may run until its

@@ -11,9 +11,11 @@ const MIN_SAMPLES: usize = 3;
 const STRAGGLER_FACTOR: u32 = 2;
 /// Minimum time that a task must have run to be worth a speculative attempt.
 const MIN_STRAGGLER_THRESHOLD: Duration = Duration::from_secs(1);
-/// Approximate amount of work to queue for each slot. This is long enough for new tasks to arrive over any network
-/// link, even if they must first wait for a journal sync.
+/// Approximate amount of work to queue for each slot of a nearby worker. This is long enough for new tasks to arrive,
+/// even if they must first wait for a journal sync.
 const TARGET_QUEUE_TIME: Duration = Duration::from_millis(200);
+/// A distant worker also queues work for this many round trips: one to get a task, and one to fetch its inputs.
+const QUEUED_ROUND_TRIPS: u32 = 2;
 /// Maximum number of queued attempts per slot, however short the tasks are.
 pub const MAX_QUEUE_DEPTH: u32 = 512;
 /// The newest sample has a weight of `1 / SMOOTHING_DIVISOR` in the moving average.
@@ -45,17 +47,18 @@ impl TaskDurations {
     }
 
     /// Returns the number of attempts that a worker may queue per slot: one, or more if the tasks are short.
-    pub(crate) fn queue_depth(&self) -> u32 {
+    pub(crate) fn queue_depth(&self, round_trip: Duration) -> u32 {
         if self.samples.len() < MIN_SAMPLES {
             return 1;
         }
-        let depth = TARGET_QUEUE_TIME.as_micros() / self.moving_average.as_micros().max(1);
+        let queue_time = TARGET_QUEUE_TIME + round_trip * QUEUED_ROUND_TRIPS;
+        let depth = queue_time.as_micros() / self.moving_average.as_micros().max(1);
         u32::try_from(depth).unwrap_or(MAX_QUEUE_DEPTH).clamp(1, MAX_QUEUE_DEPTH)
     }
 
-    /// Returns true if the tasks are so short that a worker queues several per slot.
+    /// Returns true if the tasks are so short that even a nearby worker queues several per slot.
     pub(crate) fn are_short(&self) -> bool {
-        self.queue_depth() > 1
+        self.queue_depth(Duration::ZERO) > 1
     }
 
     /// Returns the run time after which a task is a straggler, or `None` if there are too few samples.
@@ -79,9 +82,9 @@ mod tests {
 
     #[test]
     fn shorter_tasks_get_deeper_queues() {
-        assert_eq!(TaskDurations::default().queue_depth(), 1);
+        assert_eq!(TaskDurations::default().queue_depth(Duration::ZERO), 1);
         assert_eq!(
-            [0, 1, 10, 50, 150, 5000].map(|millis| constant_durations(millis).queue_depth()),
+            [0, 1, 10, 50, 150, 5000].map(|millis| constant_durations(millis).queue_depth(Duration::ZERO)),
             [512, 200, 20, 4, 1, 1]
         );
     }
@@ -90,7 +93,7 @@ mod tests {
     fn moving_average_tracks_recent_samples() {
         let mut durations = constant_durations(1);
         (0..100).for_each(|_| durations.record(Duration::from_secs(1)));
-        assert_eq!(durations.queue_depth(), 1);
+        assert_eq!(durations.queue_depth(Duration::ZERO), 1);
     }
 
     #[test]

@@ -41,6 +41,8 @@ pub(crate) struct Worker {
     pub(crate) usable_slots: u32,
     pub(crate) liveness: Liveness,
     pub(crate) last_seen: Timestamp,
+    /// The round-trip time of the worker's connection, or zero if it is short or unknown.
+    pub(crate) round_trip: Duration,
     /// All attempts that the worker may still hold, including cancelled ones.
     pub(crate) attempts: BTreeSet<AttemptId>,
     /// Number of recalls (requests to give back a queued attempt) that the worker has not answered yet.
@@ -76,6 +78,7 @@ impl Worker {
             capacity,
             liveness: Liveness::Healthy,
             last_seen: now,
+            round_trip: Duration::ZERO,
             attempts: BTreeSet::new(),
             pending_recalls: 0,
             usage: ResourceUsage::default(),

@@ -20,7 +20,7 @@ const LEFTOVER_FILE_PREFIX: &str = "deputies-left";
 const CACHED_PROGRESS_FILE: &str = "remote-status.json";
 
 /// The hosts that run a detached batch, and how to reach them.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct DetachRecord {
     /// Hosts that run a manager replica.
     #[serde(rename = "members")]

@@ -76,7 +76,13 @@ struct CachedGroup {
 
 impl BatchClient {
     pub fn new(batch: &StoredBatch) -> Self {
-        Self { batch: batch.clone(), transport: Arc::new(DirectTransport), user_hooks: None, is_recovering: false, cached_group: Arc::default() }
+        Self {
+            batch: batch.clone(),
+            transport: Arc::new(DirectTransport),
+            user_hooks: None,
+            is_recovering: false,
+            cached_group: Arc::default(),
+        }
     }
 
     #[must_use]

@@ -99,6 +99,7 @@ pub(crate) struct AgentConnection {
     /// Commands to process, including those that arrived while disconnected.
     pub pending_commands: VecDeque<WorkerCommand>,
     pub unreported_traffic: HostTraffic,
+    pub reported_round_trip: Duration,
     /// The connection is lost if nothing is received for this long. Both sides send heartbeats more often than this.
     pub idle_timeout: Duration,
     pub ack_gate: AckGate,

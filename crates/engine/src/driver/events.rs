@@ -160,6 +160,9 @@ impl BatchDriver<'_> {
                 self.count_traffic(worker, traffic);
                 self.handle_event_at(now, ManagerEvent::Heartbeat { worker });
             }
+            HostEvent::RoundTripMeasured { worker, round_trip } => {
+                self.handle_event_at(now, ManagerEvent::RoundTripMeasured { worker, round_trip });
+            }
             HostEvent::SessionLost { host, worker, reason, agent_state } => {
                 self.workers.remove(&worker);
                 self.staging.withdraw_worker(worker);

@@ -39,6 +39,8 @@ pub(crate) enum HostEvent {
     Messages { worker: WorkerId, messages: Vec<ToManager>, traffic: HostTraffic },
     /// A worker has shown that it is alive without sending a message.
     Heartbeat { worker: WorkerId, traffic: HostTraffic },
+    /// The round-trip time of a worker's connection differs from the last one reported, which is zero at first.
+    RoundTripMeasured { worker: WorkerId, round_trip: std::time::Duration },
     /// A worker has reported its transfers. See [`Notification::Transfers`].
     Transfers { worker: WorkerId, report: TransferReport, repeated_input_bytes: u64 },
     /// A worker's session was lost, and its agent is being relaunched.

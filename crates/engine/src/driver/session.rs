@@ -101,6 +101,7 @@ impl HostSupervisor {
             stored_result_bytes: BTreeMap::new(),
             pending_commands: VecDeque::new(),
             unreported_traffic: HostTraffic::default(),
+            reported_round_trip: Duration::ZERO,
             idle_timeout: match self.allocator() {
                 // Never time out: this kind of allocation ends with its connection, so reconnecting is impossible, and
                 // a silent allocation may merely be suspended.

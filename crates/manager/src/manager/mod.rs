@@ -160,6 +160,7 @@ impl Manager {
                 self.on_message(worker, message);
             }
             ManagerEvent::Heartbeat { worker } => self.on_contact(worker),
+            ManagerEvent::RoundTripMeasured { worker, round_trip } => self.on_round_trip_measured(worker, round_trip),
             ManagerEvent::SessionLost { worker, is_dead } => self.on_session_lost(worker, is_dead),
             ManagerEvent::AgentReplaced { worker } => self.lose_worker(worker, WorkerLoss::Replaced),
             ManagerEvent::Slept { duration } => {

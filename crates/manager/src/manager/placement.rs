@@ -9,6 +9,7 @@
 //! becomes unsuitable. At most one worker is therefore underused, and only until its current attempts finish.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use titan_proto::id::{AttemptId, JobId, TaskId};
 use titan_proto::message::{TaskPayload, ToAgent};
@@ -232,7 +233,7 @@ impl Manager {
     /// Returns true if a worker can currently start or queue a task of this job.
     fn has_free_capacity(&self, job: JobId, worker: &Worker, max_queued: u32) -> bool {
         let request = &self.jobs[job].spec.request;
-        let max_queued_per_slot = self.jobs[job].durations.queue_depth();
+        let max_queued_per_slot = self.jobs[job].durations.queue_depth(worker.round_trip);
         // A queued attempt starts only after those ahead of it, so the allocation must last for all of them.
         let may_queue = max_queued > 0
             && worker.may_queue(request)
@@ -298,6 +299,11 @@ impl Manager {
                     && self.find_worker(attempt.task, 0, reserved_worker).is_some()
             })
         })
+    }
+
+    pub(super) fn on_round_trip_measured(&mut self, worker: WorkerId, round_trip: Duration) {
+        self.workers.set_round_trip(worker, round_trip);
+        self.jobs.set_max_round_trip(self.workers.values().map(|worker| worker.round_trip).max().unwrap_or_default());
     }
 
     pub(super) fn on_backpressure(&mut self, backpressure: Backpressure) {

@@ -20,6 +20,10 @@ use crate::driver::messages::HostEvent;
 const LIVENESS_REPORT_INTERVAL: Duration = Duration::from_millis(200);
 /// Maximum time to keep reading after a write has failed.
 const READ_AFTER_FAILURE_TIMEOUT: Duration = Duration::from_secs(2);
+/// The round-trip time is reported in whole steps of this size, so a nearby host causes no event.
+const ROUND_TRIP_STEP: Duration = Duration::from_millis(50);
+/// A longer time is a stall rather than a distance.
+const MAX_ROUND_TRIP: Duration = Duration::from_secs(1);
 /// Maximum number of messages in one event, which bounds the size of the driver's queue.
 const MAX_MESSAGES_PER_EVENT: usize = 64;
 
@@ -55,6 +59,7 @@ impl AgentConnection {
         let result = self.decode_frames(&mut messages, &mut frame_count, liveness_reported_at).await;
         self.emit_messages(&mut messages).await;
         result?;
+        self.report_round_trip().await;
         // Only complete frames prove that the agent is alive.
         if frame_count > 0 && self.now().since(*liveness_reported_at) >= LIVENESS_REPORT_INTERVAL {
             *liveness_reported_at = self.now();
@@ -62,6 +67,15 @@ impl AgentConnection {
             self.emit(HostEvent::Heartbeat { worker: self.worker, traffic }).await;
         }
         Ok(())
+    }
+
+    async fn report_round_trip(&mut self) {
+        let measured = self.worker_session.session.min_round_trip().unwrap_or_default().min(MAX_ROUND_TRIP);
+        let round_trip = ROUND_TRIP_STEP * measured.div_duration_f64(ROUND_TRIP_STEP) as u32;
+        if round_trip != self.reported_round_trip {
+            self.reported_round_trip = round_trip;
+            self.emit(HostEvent::RoundTripMeasured { worker: self.worker, round_trip }).await;
+        }
     }
 
     /// Decodes all complete frames, and collects the messages for the driver in `messages`.

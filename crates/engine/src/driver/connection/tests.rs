@@ -48,6 +48,7 @@ fn new_connection(
             attempt: AttemptId { epoch: Epoch(1), number: 2 },
         })]),
         unreported_traffic: HostTraffic::default(),
+        reported_round_trip: Duration::ZERO,
         idle_timeout: HEARTBEAT_INTERVAL,
         throttle: ReadThrottle::default(),
         ack_gate: AckGate {

@@ -52,6 +52,18 @@ fn free_slots_are_filled_before_queues() {
 }
 
 #[test]
+fn distant_worker_queues_tasks_for_its_round_trips() {
+    let mut harness = ManagerHarness::new();
+    harness.submit_tasks(100).join(WORKER_1, SlotCount(1)).join(WORKER_2, SlotCount(1));
+    for _ in 0..3 {
+        harness.manager.jobs.record_duration(task(0).job, std::time::Duration::from_millis(100));
+    }
+    let round_trip = std::time::Duration::from_millis(300);
+    harness.handle(ManagerEvent::RoundTripMeasured { worker: WORKER_2, round_trip });
+    assert_eq!([WORKER_1, WORKER_2].map(|worker| harness.manager.workers[&worker].queue_len()), [2, 8]);
+}
+
+#[test]
 fn worker_queue_is_limited_to_fair_share() {
     let mut harness = ManagerHarness::new();
     for host in 1..=4 {

@@ -87,6 +87,8 @@ pub(crate) struct JobTable {
     /// Number of jobs for each value of [`TaskDurations::queue_depth`]. Only the largest key is used, so jobs that
     /// still have the initial depth of 1 are not counted.
     job_count_by_queue_depth: BTreeMap<u32, usize>,
+    /// The round-trip time of the most distant worker, to which those depths apply.
+    max_round_trip: Duration,
     /// For each host, the number of jobs whose setup has failed there.
     failed_setup_counts: BTreeMap<HostId, usize>,
     /// The result of each task in [`TaskState::Committing`].
@@ -257,15 +259,27 @@ impl JobTable {
 
     /// Records the duration of one of a job's tasks.
     pub(crate) fn record_duration(&mut self, job: JobId, duration: Duration) {
+        let round_trip = self.max_round_trip;
         let durations = &mut self.job_mut(job).durations;
-        let old_depth = durations.queue_depth();
+        let old_depth = durations.queue_depth(round_trip);
         durations.record(duration);
-        let new_depth = durations.queue_depth();
+        let new_depth = durations.queue_depth(round_trip);
         if new_depth != old_depth {
             *self.job_count_by_queue_depth.entry(new_depth).or_default() += 1;
             match self.job_count_by_queue_depth.get_mut(&old_depth) {
                 Some(job_count @ 2..) => *job_count -= 1,
                 _ => drop(self.job_count_by_queue_depth.remove(&old_depth)),
+            }
+        }
+    }
+
+    pub(crate) fn set_max_round_trip(&mut self, round_trip: Duration) {
+        self.max_round_trip = round_trip;
+        self.job_count_by_queue_depth.clear();
+        for job in &self.jobs {
+            let depth = job.durations.queue_depth(round_trip);
+            if depth > 1 {
+                *self.job_count_by_queue_depth.entry(depth).or_default() += 1;
             }
         }
     }
@@ -358,7 +372,7 @@ impl JobTable {
         self.min_slot_memory_bytes.unwrap_or(0)
     }
 
-    /// Returns the largest number of queued attempts per slot that any job allows.
+    /// Returns the largest number of queued attempts per slot that any job allows on any worker.
     pub(crate) fn max_queue_depth(&self) -> u32 {
         self.job_count_by_queue_depth.last_key_value().map_or(1, |(depth, _)| *depth)
     }
@@ -403,7 +417,8 @@ impl JobTable {
             self.jobs.iter().filter(|job| !job.spec.is_closed).count(),
             "jobs that may grow"
         );
-        let max_queue_depth = self.jobs.iter().map(|job| job.durations.queue_depth()).max().unwrap_or(1);
+        let max_queue_depth =
+            self.jobs.iter().map(|job| job.durations.queue_depth(self.max_round_trip)).max().unwrap_or(1);
         assert_eq!(self.max_queue_depth(), max_queue_depth, "the maximum queue depth");
         for (host, job_count) in &self.failed_setup_counts {
             let failing_count = self.jobs.iter().filter(|job| job.excluded_hosts.contains_key(host)).count();

@@ -163,6 +163,12 @@ impl WorkerTable {
         self.update(id, |worker| worker.is_exiting = true);
     }
 
+    pub(crate) fn set_round_trip(&mut self, id: WorkerId, round_trip: Duration) {
+        if let Some(worker) = self.workers.get_mut(&id) {
+            worker.round_trip = round_trip;
+        }
+    }
+
     pub(crate) fn set_load(&mut self, id: WorkerId, load: WorkerLoad) {
         self.update(id, |worker| worker.load = Some(load));
     }
