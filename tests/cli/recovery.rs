@@ -4,12 +4,14 @@ use std::fs;
 
 use rustix::process::Signal;
 use titan_tests::budget::BudgetPermit;
-use titan_tests::test_env::TestEnv;
 use titan_tests::test_env::batches::{kill_titan, latest_batch_dir, spawn_titan, task_start_counts};
 use titan_tests::test_env::process::send_signal;
 use titan_tests::test_env::shell_hosts::{
-    THREE_HOSTS, blocking_task_script, kill_leader, wait_for_leader, wait_for_started_tasks, wait_for_task_counts,
+    THREE_HOSTS, blocking_task_script, kill_leader, unblock_matching_tasks, wait_for_leader, wait_for_started_tasks,
+    wait_for_task_counts, write_shell_cluster,
 };
+use titan_tests::test_env::{TestEnv, WAIT_TIMEOUT};
+use titan_tests::testbed::wait_until;
 
 /// Interrupts a local batch after 20 of its 22 tasks, and lets `damage` change its journal.
 fn interrupt_and_damage(damage: fn(&mut Vec<u8>)) -> TestEnv {
@@ -91,6 +93,27 @@ fn added_values_survive_the_loss_of_the_journal() {
     kill_titan(titan);
     env.unblock_tasks();
     assert_eq!(env.run_titan("resume").assert_exit_code(0).stdout_text(), "1\n2\n3\n2\n3\n");
+}
+
+#[test]
+fn attempt_on_added_host_is_stopped_before_its_task_runs_again() {
+    let env = TestEnv::new();
+    write_shell_cluster(&env, &["alpha", "beta"], /* slots */ 1);
+    // The lock fails a second attempt for as long as the first one runs.
+    let lock_prefix = env.path("lock");
+    let script =
+        format!("exec 9> {}-{{}}; flock -n 9 || exit; {}", lock_prefix.display(), blocking_task_script(&env, 0));
+    let titan = spawn_titan(&env, &format!("$titan map --cluster c.toml --hosts alpha -k -s '{script}' ::: 1 2"));
+    wait_for_started_tasks(&env, 1);
+    env.run_titan("host add map beta").assert_exit_code(0);
+    wait_for_started_tasks(&env, 2);
+    kill_titan(titan);
+    clear_journal(&env);
+    unblock_matching_tasks(&env, "1");
+    let titan = spawn_titan(&env, "$titan resume --recover");
+    wait_until(WAIT_TIMEOUT, "task 2 has started again", || task_start_counts(&env)["2"] == 2);
+    env.unblock_tasks();
+    assert_eq!(titan.wait().exit_code, 0);
 }
 
 #[test]

@@ -1,10 +1,9 @@
 //! Sends control requests to a running batch.
 
+use std::path::Path;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
-
-use std::path::Path;
 
 use titan_config::Error;
 use titan_config::cluster::Host;
@@ -17,7 +16,7 @@ use titan_spec::batch::update::diff_services;
 use titan_spec::batch::{Batch, Job};
 use titan_store::BatchStore;
 use titan_store::end_marker::{BatchLifecycle, EndMarker};
-use titan_store::journal::added_values;
+use titan_store::journal::additions;
 use titan_store::request::{BatchRequest, ControlAction, MAX_REQUEST_BYTES, encoded_row_bytes};
 use tokio::time::timeout;
 
@@ -49,7 +48,10 @@ impl BatchHandle {
 
     pub fn add_host(&self, operation: &'static str, batch: &Batch, host: &Host) -> Result<(), LifecycleError> {
         let ports = batch.cluster.scheduler.ports;
-        self.with_client(operation, async |client| self.require_committed(client.add_host(host, ports).await?))
+        self.with_client(operation, async |client| self.require_committed(client.add_host(host, ports).await?))?;
+        // The host is added even if the second copy of its settings cannot be written.
+        let _ = additions::record_host(&self.stored.path, host);
+        Ok(())
     }
 
     /// Adds rows of parameter values to a batch that has a single job. Each row becomes a new task.
@@ -200,7 +202,7 @@ async fn send_values(
         let delivery = client.request(&ControlAction::AddValues(chunk).into(), &std::mem::take(&mut input_files)).await;
         if matches!(delivery, Ok(RequestDelivery::Committed)) {
             // The values are added even if their second copy cannot be written.
-            let _ = added_values::record(batch_dir, &values[sent_count..][..chunk_len]);
+            let _ = additions::record_values(batch_dir, &values[sent_count..][..chunk_len]);
         }
         let error = match delivery {
             Ok(RequestDelivery::Committed) if sent_count + chunk_len < values.len() => {

@@ -12,7 +12,6 @@ use titan_spec::batch::{Batch, JobValues};
 use titan_spec::hosts::{HostSelection, Reselection};
 use titan_store::dir::BatchDir;
 use titan_store::end_marker::{BatchLifecycle, EndMarker};
-use titan_store::journal::added_values;
 use titan_store::owner::BatchOwner;
 use titan_store::saved_pipe::SavedPipe;
 use titan_store::values::read_error;
@@ -76,12 +75,7 @@ impl BatchHandle {
         if options.more_values.is_some() && !SavedPipe::is_incomplete(directory.path()) {
             return Err(LifecycleError::NoInterruptedPipe(stored.id.clone()));
         }
-        if recovered.has_lost_entries() {
-            for entry in added_values::lost_entries(directory.path())? {
-                directory.journal().append_and_flush([entry.clone()], None);
-                recovered.apply(entry, /* is_synced */ true);
-            }
-        }
+        directory.restore_lost_additions(batch, recovered).map_err(Error::from)?;
         adjust_batch(batch)?;
         // Only a cancelled batch has unprinted results, and its `--on-finish` command already ran when it was
         // cancelled.

@@ -12,8 +12,9 @@ use titan_spec::batch::Batch;
 
 use crate::checkpoints::CHECKPOINTS_DIR;
 use crate::detached::DetachRecord;
+use crate::dir::BatchDir;
 use crate::end_marker::EndMarker;
-use crate::journal::{BatchJournal, damage};
+use crate::journal::{BatchJournal, additions, damage};
 use crate::lock::lock_batch;
 use crate::spool::batch_spool;
 use crate::{BatchStore, StoredBatch};
@@ -42,18 +43,43 @@ impl BatchStore {
             if DetachRecord::read(&stored.path).is_none() {
                 journal.append(lost_reports(&stored.path, batch, &recovered)?, None);
             }
-            // The lost entries may have granted any lease up to the limit.
-            let host_count = recovered.host_names.len().max(batch.cluster.hosts.len()) as u32;
-            let grants = batch.max_lease().into_iter().flat_map(|lease| {
-                (0..host_count).map(move |id| ManagerRecord::Saved(SavedState::Lease { host: HostId(id), lease }))
-            });
-            let at_ms = titan_system::now_ms();
-            let entries = grants.map(|record| JournalEntry::Manager { record, at_ms });
-            journal.append_and_flush(entries.chain([JournalEntry::EntriesLost]), None);
+            journal.append_and_flush(lease_grants(batch, &recovered).chain([JournalEntry::EntriesLost]), None);
             journal.sync().map(|()| true)
         };
         repair().map_err(|error| Error::local(format!("cannot recover batch {}: {error}", stored.id)))
     }
+}
+
+impl BatchDir {
+    /// Adds the values and hosts again whose addition was in a lost part of the journal.
+    pub fn restore_lost_additions(&self, batch: &mut Batch, recovered: &mut RecoveredState) -> io::Result<()> {
+        if !recovered.has_lost_entries() {
+            return Ok(());
+        }
+        let mut entries = additions::lost_entries(self.path())?;
+        for entry in &entries {
+            recovered.apply(entry.clone(), /* is_synced */ true);
+        }
+        if entries.iter().any(|entry| matches!(entry, JournalEntry::HostAdded(_))) {
+            batch.add_hosts(&recovered.added_hosts);
+            for grant in lease_grants(batch, recovered) {
+                recovered.apply(grant.clone(), /* is_synced */ true);
+                entries.push(grant);
+            }
+        }
+        self.journal().append_and_flush(entries, None);
+        Ok(())
+    }
+}
+
+/// Returns entries that grant each host the longest possible lease, as the lost entries may have done.
+fn lease_grants(batch: &Batch, recovered: &RecoveredState) -> impl Iterator<Item = JournalEntry> + use<> {
+    let unlisted_hosts = batch.cluster.hosts.iter().filter(|host| !recovered.host_names.contains(&host.name));
+    let host_count = (recovered.host_names.len() + unlisted_hosts.count()) as u32;
+    let grants = batch.max_lease().into_iter().flat_map(move |lease| {
+        (0..host_count).map(move |id| ManagerRecord::Saved(SavedState::Lease { host: HostId(id), lease }))
+    });
+    grants.map(|record| JournalEntry::Manager { record, at_ms: titan_system::now_ms() })
 }
 
 /// Returns the entries that record the reports of completed tasks whose results have since left the spool.

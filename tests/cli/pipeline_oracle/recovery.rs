@@ -65,7 +65,7 @@ fn check_recovery(rng: &mut SeededRng, workspace: &Workspace, project: &Project)
     }
     let output = titan.wait();
     let result = match output.exit_code {
-        0 => remove_stamps(workspace.outputs()).and_then(|files| check_files(&files, &model::all_outputs(&tasks))),
+        0 => remove_stamps(&workspace.outputs()).and_then(|files| check_files(&files, &model::all_outputs(&tasks))),
         exit_code => Err(format!("the exit code is {exit_code}")),
     };
     result.map_err(|violation| {
@@ -74,10 +74,10 @@ fn check_recovery(rng: &mut SeededRng, workspace: &Workspace, project: &Project)
 }
 
 /// Returns the files without their stamps. Fails if a task has two different ones.
-fn remove_stamps(files: Files) -> Result<Files, String> {
+fn remove_stamps(files: &Files) -> Result<Files, String> {
     let mut stamps = BTreeMap::new();
     let mut plain_files = Files::new();
-    for (path, text) in &files {
+    for (path, text) in files {
         let plain_text = plain_files.entry(path.clone()).or_default();
         for line in text.lines() {
             let Some((label, stamp)) = line.split_once(" stamp ").and_then(|(_, rest)| rest.split_once(' ')) else {

@@ -1,7 +1,7 @@
 //! Keeps the manager's own outages from causing reruns.
 //!
 //! When the manager's machine sleeps or loses its network, all hosts fall silent together, but they time out and return
-//! one by one. The silence of a host therefore says nothing about it while no other host responds either, nor for
+//! one by one. The silence of a host therefore proves nothing while no other host responds either, nor for
 //! [`crate::ManagerConfig::unhealthy_after`] after the first one is back. During that time, its tasks do not run again.
 
 use std::collections::BTreeSet;

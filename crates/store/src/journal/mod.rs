@@ -7,7 +7,7 @@
 //! synced or replicated. Appending never blocks. It returns a position, and any action that depends on the entries must
 //! wait until that position is committed.
 
-pub mod added_values;
+pub mod additions;
 pub mod damage;
 mod wal;
 
