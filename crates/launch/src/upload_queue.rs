@@ -5,6 +5,7 @@
 
 use std::ops::ControlFlow;
 use std::pin::pin;
+use std::sync::OnceLock;
 use std::time::Duration;
 
 use tokio::sync::{Semaphore, SemaphorePermit};
@@ -22,6 +23,8 @@ const MAX_SLOW_UPLOADS: usize = 2;
 const FAST_REMAINING_TIME: Duration = Duration::from_secs(4);
 /// An upload is also fast if its last chunk took less than this, because such a chunk may have measured only latency.
 const FAST_CHUNK_TIME: Duration = Duration::from_millis(500);
+/// On a distant link, a chunk may take this many round trips longer, which TCP needs to speed up.
+const ROUND_TRIPS_PER_CHUNK: u32 = 4;
 /// A chunk is sized to take this fraction of the stall timeout, so the link may suddenly become that much slower.
 const CHUNKS_PER_STALL_TIMEOUT: u32 = 30;
 const KEEPALIVES_PER_STALL_TIMEOUT: u32 = 3;
@@ -37,6 +40,8 @@ pub(crate) trait ChunkReceiver: Send {
 pub struct UploadQueue {
     first_chunks: Semaphore,
     slow_uploads: Semaphore,
+    /// The first round trip that an upload has measured. Later ones would include the queue of the uploads.
+    round_trip: OnceLock<Duration>,
     pub progress: UploadProgress,
 }
 
@@ -45,6 +50,7 @@ impl Default for UploadQueue {
         Self {
             first_chunks: Semaphore::new(MAX_FIRST_CHUNKS),
             slow_uploads: Semaphore::new(MAX_SLOW_UPLOADS),
+            round_trip: OnceLock::new(),
             progress: UploadProgress::default(),
         }
     }
@@ -79,6 +85,8 @@ impl<'q> UploadSender<'q> {
             };
             first_chunk_permit = Some(permit);
         }
+        let ControlFlow::Continue(round_trip) = self.round_trip(host).await? else { return Ok(()) };
+        let latency = (round_trip * ROUND_TRIPS_PER_CHUNK).min(self.stall_timeout / 10);
         loop {
             let chunk = upload.next_chunk().await;
             let sent_at = Instant::now();
@@ -89,8 +97,9 @@ impl<'q> UploadSender<'q> {
             }
             drop(first_chunk_permit.take());
             let chunk_time = sent_at.elapsed();
-            let remaining_time = upload.record_ack(chunk_time, self.stall_timeout / CHUNKS_PER_STALL_TIMEOUT);
-            if self.turn.is_none() && chunk_time > FAST_CHUNK_TIME && remaining_time > FAST_REMAINING_TIME {
+            let remaining_time = upload.record_ack(chunk_time, self.stall_timeout / CHUNKS_PER_STALL_TIMEOUT + latency);
+            let is_slow = chunk_time > FAST_CHUNK_TIME + latency && remaining_time > FAST_REMAINING_TIME + latency;
+            if self.turn.is_none() && is_slow {
                 self.queue.progress.mark_slow();
                 let ControlFlow::Continue(permit) = self.acquire(&self.queue.slow_uploads, host).await? else {
                     return Ok(());
@@ -98,6 +107,16 @@ impl<'q> UploadSender<'q> {
                 self.turn = Some(permit);
             }
         }
+    }
+
+    /// Returns the round-trip time of the link. Breaks if the host requests no more chunks.
+    async fn round_trip(&self, host: &mut impl ChunkReceiver) -> Result<ControlFlow<(), Duration>, Elapsed> {
+        let sent_at = Instant::now();
+        let is_measured = self.queue.round_trip.get().is_some();
+        if !is_measured && !timeout(self.stall_timeout, host.deliver(&UploadChunk::KEEPALIVE)).await? {
+            return Ok(ControlFlow::Break(()));
+        }
+        Ok(ControlFlow::Continue(*self.queue.round_trip.get_or_init(|| sent_at.elapsed())))
     }
 
     /// Waits for a permit, and keeps the host from timing out meanwhile. Breaks if the host requests no more chunks.
@@ -200,6 +219,12 @@ mod tests {
         let links = (0..68).map(|index| if index < 4 { link(100e3, 20) } else { link(10e6, 150) });
         let times: Vec<u64> = upload_over(links.collect()).await.into_iter().map(Result::unwrap).collect();
         assert!(times[63] <= 3, "{times:?}");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn distant_hosts_do_not_wait_for_each_other() {
+        let results = upload_over((0..8).map(|_| link(10e6, 600)).collect()).await;
+        assert!(results.iter().all(|result| result.is_ok_and(|secs| secs <= 4)), "{results:?}");
     }
 
     #[tokio::test(start_paused = true)]

@@ -389,7 +389,11 @@ impl ReplicaGroup for RaftGroup {
         Box::pin(async move {
             let mut remaining_hosts: Vec<&Host> = self.detach_record.hosts().collect();
             // Let one replica forward the removal. This saves logins, and covers hosts that this machine cannot reach.
-            if let Ok((mut connection, ..)) = self.poll_replicas().await
+            let connection = match self.idle_connections.take_any() {
+                Some(connection) => Some(connection),
+                None => self.poll_replicas().await.ok().map(|(connection, ..)| connection),
+            };
+            if let Some(mut connection) = connection
                 && let Ok(removed_hosts) = connection.call::<Vec<String>>(&DaemonCall::RemoveAll).await
             {
                 remaining_hosts.retain(|host| !removed_hosts.contains(&host.name));

@@ -21,6 +21,11 @@ impl IdleConnections {
         lock(&self.0).insert(connection.host_name().to_owned(), (connection, Instant::now()));
     }
 
+    pub(super) fn take_any(&self) -> Option<DaemonConnection> {
+        let host_names: Vec<String> = lock(&self.0).keys().cloned().collect();
+        host_names.iter().find_map(|host_name| self.take(host_name))
+    }
+
     pub(super) fn take(&self, host_name: &str) -> Option<DaemonConnection> {
         let (connection, idle_since) = lock(&self.0).remove(host_name)?;
         (idle_since.elapsed() < MAX_IDLE_TIME).then_some(connection)
