@@ -69,12 +69,12 @@ impl BatchHandle {
         let is_unstarted = lock::is_held_for_handover(batch_dir)
             && view::recover_state(batch_dir)
                 .is_ok_and(|recovered| recovered.epoch <= Epoch(1) && recovered.unconfirmed_hosts().is_empty());
-        let send_cancel_request =
-            async |client: BatchClient| client.request(&BatchRequest::Cancel, &RequiredInputs::default()).await;
-        let delivery = self.with_client("cancel", send_cancel_request)?;
+        let send_cancel_request = async |client: BatchClient| {
+            Ok((client.request(&BatchRequest::Cancel, &RequiredInputs::default()).await?, client))
+        };
         // These steps share one runtime, so that they can share the connections to the hosts.
-        let finish_if_stopped = async {
-            let client = BatchClient::new(&self.stored);
+        let cancel_if_running = async {
+            let (delivery, client) = self.run_interruptibly("cancel", send_cancel_request).await?;
             let end_marker = match delivery {
                 RequestDelivery::Committed => self.wait_until_stopped(&client).await?,
                 RequestDelivery::NoManager => None,
@@ -85,7 +85,7 @@ impl BatchHandle {
             }
             self.finish_cancel(&client, end_marker).await.map(Some)
         };
-        if let Some(outcome) = block_on(finish_if_stopped)? {
+        if let Some(outcome) = block_on(cancel_if_running)? {
             return Ok(outcome);
         }
         let end_marker = if is_unstarted {

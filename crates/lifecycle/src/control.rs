@@ -110,22 +110,32 @@ impl BatchHandle {
         operation: &'static str,
         send_requests: impl AsyncFnOnce(BatchClient) -> Result<T, Error>,
     ) -> Result<T, LifecycleError> {
+        block_on(self.run_interruptibly(operation, send_requests))
+    }
+
+    /// Like [`Self::with_client`], for a caller that continues in the same runtime.
+    pub(crate) async fn run_interruptibly<T>(
+        &self,
+        operation: &'static str,
+        send_requests: impl AsyncFnOnce(BatchClient) -> Result<T, Error>,
+    ) -> Result<T, LifecycleError> {
         let mut output = None;
-        self.with_client_boxed(
+        self.run_boxed(
             operation,
             Box::new(|client| Box::pin(async { send_requests(client).await.map(|value| output = Some(value)) })),
-        )?;
+        )
+        .await?;
         Ok(output.expect("output is set when the requests succeed"))
     }
 
-    fn with_client_boxed(&self, operation: &'static str, send_requests: RequestFn<'_>) -> Result<(), LifecycleError> {
+    async fn run_boxed(&self, operation: &'static str, send_requests: RequestFn<'_>) -> Result<(), LifecycleError> {
         let request_error = |source, shutdown_reason| LifecycleError::Request {
             operation,
             batch: self.stored.id.clone(),
             source,
             shutdown_reason,
         };
-        let result = block_on(async {
+        let result = async {
             let mut shutdown = self.frontend.listen_for_shutdown()?;
             let (client, interrupt_sender) = self.interruptible_client();
             let mut pending_requests = send_requests(client);
@@ -139,7 +149,8 @@ impl BatchHandle {
             let result = timeout(Duration::ZERO, pending_requests).await;
             let result = result.unwrap_or_else(|_| Err(Error::local("interrupted; the request was withdrawn")));
             result.map_err(|error| request_error(error, Some(shutdown_reason)))
-        });
+        }
+        .await;
         self.frontend.stop_listening();
         result
     }

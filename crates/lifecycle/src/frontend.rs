@@ -42,7 +42,7 @@ pub trait Frontend: Send + Sync + RefUnwindSafe {
         Ok(ShutdownReceiver::channel().1)
     }
 
-    /// Called after the runtime that was listening for shutdown requests has exited.
+    /// Called when nothing listens for shutdown requests anymore.
     fn stop_listening(&self) {}
 
     /// Converts a batch specification that Titan 0.1.0 stored. That legacy format contains a command line, which only

@@ -133,8 +133,10 @@ impl BatchRun<'_> {
     ) -> Result<FinishedRun, LifecycleError> {
         self.install_venv(presenter, &mut shutdown).await?;
         let Self { handle, mode, prepared, log_mode, reuse_cache, is_recovery, .. } = self;
+        let client = BatchClient::new(&handle.stored);
         let finalizer = RunFinalizer {
             handle,
+            client: client.clone(),
             mode,
             batch: prepared.batch(),
             directory: prepared.directory(),
@@ -149,7 +151,6 @@ impl BatchRun<'_> {
         let reporter = task_logs.wrap(presenter.take_reporter()?);
         let mut run_report = match mode {
             RunMode::Download(detach_record) => {
-                let client = BatchClient::new(&handle.stored);
                 let client = if is_recovery { client.for_recovery() } else { client };
                 client.download(detach_record, prepared, presenter.observer(), reporter, &mut shutdown).await?
             }
@@ -193,6 +194,8 @@ impl BatchRun<'_> {
 /// Records and publishes the outcome of a run after its event loop has exited.
 struct RunFinalizer<'a> {
     handle: &'a BatchHandle,
+    /// Shares the connections of a download.
+    client: BatchClient,
     mode: &'a RunMode,
     batch: &'a Batch,
     directory: &'a BatchDir,
@@ -261,7 +264,7 @@ impl RunFinalizer<'_> {
         presenter.show_outcome(&summary, &run_report, batch_exit.is_some_and(|batch_exit| batch_exit.is_final));
         let publish_result = self.publish_summary(&summary, &run_report, presenter).await;
         if let RunMode::Download(detach_record) = self.mode {
-            self.handle.remove_from_hosts(&BatchClient::new(&self.handle.stored), detach_record).await;
+            self.handle.remove_from_hosts(&self.client, detach_record).await;
         }
         let result = publish_result
             .and_then(|()| run_report.take_local_error().map_or(Ok(()), |error| Err(LifecycleError::Write(error))));

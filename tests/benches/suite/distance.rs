@@ -151,7 +151,9 @@ fn measure_reading(suite: &mut Suite<'_>, testbed: &Testbed) -> io::Result<()> {
         "titan map {HOSTS} --detach -o {{}} -s 'head -c {MB} /dev/urandom > {{}}; head -c {MB} /dev/urandom' ::: $(seq 20)
          until titan status --json | grep -q '\"completed\":20'; do sleep 0.1; done"
     ))?;
-    let live_page = "titan report --serve 2>&1 | { url=$(grep -m1 -o 'http://[^ ]*'); curl -sfL -b '' \"$url\"; }";
+    let live_page = r#""$titan" report --serve --no-open > server.log 2>&1 & server=$!
+        until url=$(grep -o 'http://[^ ]*' server.log); do kill -0 $server; sleep 0.1; done
+        curl -sf "${url}content" | grep -q 20; kill $server; wait $server || true"#;
     for (name, script) in [
         ("`titan tasks`", "titan tasks | grep -q COMPLETED"),
         ("`titan logs`", "titan logs | grep -q COMPLETED"),

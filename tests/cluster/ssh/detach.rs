@@ -1,6 +1,8 @@
 //! Tests for detached batches, which keep running on their hosts after titan exits. They include image and video
 //! renders that lose a host midway.
 
+use std::time::Duration;
+
 use titan_tests::program;
 use titan_tests::test_cluster::{BLOCK_UNTIL_FINISH, BLOCKING_SCRIPT, ClusterFileBuilder, SIGKILL_CLEANUP_TIMEOUT};
 use titan_tests::test_env::ProcessOutput;
@@ -27,6 +29,35 @@ fn detached_batch_survives_host_power_loss() {
     // The batch's files remain on beta until the host is back and `titan clean` removes them.
     cluster.testbed.host("beta").power_on();
     run_titan(&cluster, &["clean"]).assert_exit_code(0);
+    cluster.assert_no_leftovers_except_client_files(SIGKILL_CLEANUP_TIMEOUT);
+}
+
+#[test]
+fn each_command_logs_in_once_to_each_distant_host() {
+    let Some(cluster) = start_cluster(2) else { return };
+    let detach = |script: &str| {
+        let args = ["map", "--hosts", "alpha,beta", "--detach", "-s", script, ":::", "1"];
+        run_titan(&cluster, &args).assert_exit_code(0).stdout_text().trim().to_owned()
+    };
+    let printing_batch = detach("seq {} 100000");
+    let blocked_batch = detach(&format!("{BLOCKING_SCRIPT}; echo {{}}"));
+    wait_for_running_tasks(&cluster, 1);
+    cluster.testbed.client().add_latency(Duration::from_millis(60), env!("CARGO_BIN_EXE_wire"));
+    let login_counts = || HOSTS.map(|host| cluster.testbed.host(host).sshd_log().matches("Accepted ").count());
+    let run_with_one_login = |args: [&str; 2]| {
+        let before = login_counts();
+        let output = run_titan(&cluster, &args).assert_exit_code(0);
+        let after = login_counts();
+        assert!(
+            after != before && after[0] <= before[0] + 1 && after[1] <= before[1] + 1,
+            "{args:?}: {before:?} {after:?}"
+        );
+        output.stdout_text()
+    };
+    assert!(run_with_one_login(["logs", &blocked_batch]).contains("STARTED"));
+    run_with_one_login(["cancel", &blocked_batch]);
+    let expected: String = (1..=100_000).map(|number| format!("{number}\n")).collect();
+    assert!(run_with_one_login(["attach", &printing_batch]) == expected);
     cluster.assert_no_leftovers_except_client_files(SIGKILL_CLEANUP_TIMEOUT);
 }
 

@@ -321,11 +321,13 @@ impl ReplicaGroup for RaftGroup {
                         wire::send(&mut stream, &call).await?;
                         wire::receive::<DaemonReply<RequestOutcome>>(&mut stream, wire::STALL_TIMEOUT).await
                     };
-                    tokio::select! {
-                        reply = reply => if let Ok(Ok(RequestOutcome::Responded(response))) = reply {
-                            return Ok(response);
-                        },
-                        () = self.wait_for_new_leader(&status) => {}
+                    let reply = tokio::select! {
+                        reply = reply => reply.ok(),
+                        () = self.wait_for_new_leader(&status) => None,
+                    };
+                    if let Some(Ok(RequestOutcome::Responded(response))) = reply {
+                        self.idle_connections.insert(connection);
+                        return Ok(response);
                     }
                 } else {
                     waiter.set_stall_reason(explain_stall(&group, status.replicas.len()));
