@@ -5,7 +5,6 @@ use std::fs;
 use rustix::process::Signal;
 use serde_json::{Value, json};
 use titan_tests::budget::BudgetPermit;
-use titan_tests::test_env::TestEnv;
 use titan_tests::test_env::batches::{spawn_titan, task_start_counts};
 use titan_tests::test_env::process::send_signal;
 use titan_tests::test_env::shell_hosts::{
@@ -13,6 +12,8 @@ use titan_tests::test_env::shell_hosts::{
     unblock_matching_tasks, wait_for_leader, wait_for_started_tasks, wait_for_status, wait_for_task_counts,
     write_shell_cluster,
 };
+use titan_tests::test_env::{TestEnv, WAIT_TIMEOUT};
+use titan_tests::testbed::wait_until;
 
 /// Length of a list with more values than the manager keeps in memory at once.
 const LONG_LIST_LEN: usize = 120_000;
@@ -115,5 +116,51 @@ fn failover_preserves_per_host_counts_without_attach_warning() {
         status["workers"].as_array().unwrap().iter().map(|worker| worker["completed"].as_u64().unwrap());
     assert_eq!(completed_counts.sum::<u64>(), 3, "{status}");
     viewer.wait().assert_exit_code(0).assert_stderr_excludes("cannot reach any host");
+    env.wait_for_cleanup();
+}
+
+/// Returns the names of the `.txt` files and of the results in the leader's work directory.
+fn leader_work_files(env: &TestEnv) -> String {
+    let find =
+        r"find ~ -path '*/titan/daemons/*/work/*' -type f \( -name '*.txt' -o -path '*/spool/*' \) -printf '%f\n'";
+    env.run_sh(&format!("{find} | sort | xargs")).stdout_text().trim().to_owned()
+}
+
+#[test]
+fn leader_keeps_only_files_that_unfinished_jobs_use() {
+    let env = TestEnv::new();
+    write_shell_cluster(&env, &["alpha"], /* slots */ 2);
+    let gate = env.gate_path();
+    let gate = gate.display();
+    let block = env.blocking_script();
+    // The job `read` fails until the gate exists, and `hold` keeps the batch running until then.
+    env.write(
+        "b.toml",
+        format!(
+            r#"
+            job = [
+              {{ name = "spent", array = {{ n = [1, 2] }}, shell = "seq 30000 >spent/{{n}}.txt", outputs = ["spent/{{n}}.txt"] }},
+              {{ name = "by_path", inputs = [{{ job = "spent" }}], shell = "cat spent/* >by_path.txt", outputs = ["by_path.txt"] }},
+              {{ name = "by_glob", shell = "echo 1 >glob/by_glob.txt", outputs = ["glob/by_glob.txt"] }},
+              {{ name = "by_job", after = ["by_path", "by_glob"], shell = "echo 1 >by_job.txt", outputs = ["by_job.txt"] }},
+              {{ name = "read", retries = 0, inputs = [{{ job = "by_job" }}, "by_path.txt", "glob/*"], outputs = ["sum"], shell = "test -e {gate} && cat *.txt glob/* | wc -l >sum" }},
+              {{ name = "hold", shell = """{block}; until test -e {gate}-end; do sleep 0.05; done""" }},
+            ]"#
+        ),
+    );
+    env.run_titan("batch --detach --cluster c.toml b.toml").assert_exit_code(0);
+    wait_for_status(&env, "the reader fails", |status| status["tasks"]["failed"] == 1);
+    let has_only_used_files = || leader_work_files(&env) == "by_glob.txt by_job.txt by_path.txt";
+    wait_until(WAIT_TIMEOUT, "the spent files are removed", has_only_used_files);
+    kill_leader(&env);
+    wait_until(WAIT_TIMEOUT, "the new leader has unpacked the other files", has_only_used_files);
+
+    env.unblock_tasks();
+    env.run_titan("retry b read:1").assert_exit_code(0);
+    wait_for_status(&env, "the reader completes", |status| status["tasks"]["completed"] == 6);
+    wait_until(WAIT_TIMEOUT, "all files are removed", || leader_work_files(&env).is_empty());
+    fs::write(format!("{gate}-end"), "").unwrap();
+    env.run_titan("attach").assert_exit_code(0);
+    assert_eq!((env.read_text("sum").trim(), env.read_text("spent/2.txt").lines().count()), ("60002", 30_000));
     env.wait_for_cleanup();
 }

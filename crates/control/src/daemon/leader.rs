@@ -39,7 +39,7 @@ use super::checkpoints::CheckpointReplicator;
 use super::recovery::{self, RecoveredBatch};
 use super::replicated_log::ReplicatedLog;
 use super::transport::DaemonTransport;
-use super::{Daemon, RETENTION_PERIOD, added_daemons, restart};
+use super::{Daemon, RETENTION_PERIOD, added_daemons, restart, work_files};
 use crate::protocol::RequestOutcome;
 use crate::transfer;
 
@@ -180,6 +180,8 @@ async fn run_as_leader(
         progress.workers.iter_mut().for_each(|worker| worker.reason = context.down_reasons.remove(&worker.host));
         context.progress = Some(progress.clone());
     }
+    // The batch may now wait for months, and a download reads only the log.
+    let _ = std::fs::remove_dir_all(work_dir);
     // `on_finish` is set only on the leader that committed the batch's completion, so the command runs at most once.
     if let Some((command, summary, download_guard)) = on_finish {
         // Spawn a separate task, because this future is dropped when the other replicas are removed and the leadership
@@ -243,6 +245,7 @@ async fn run_manager(
         biased;
         result = prepared.run_as_leader(&mut publisher, requests) => result,
         never = checkpoints.run(directory.path()) => match never {},
+        never = work_files::remove_spent_files(daemon, &batch) => match never {},
     };
     let report = match result {
         Ok(report) => report,

@@ -14,6 +14,7 @@
 //! - [`upload`], [`missed_uploads`], [`uploaded_hashes`]: receive a client's files, and replicate them.
 //! - [`leader`]: runs the batch while this replica is the leader.
 //! - [`recovery`]: restores the batch from the replicated log.
+//! - [`work_files`]: removes the leader's copies of output files that no task needs anymore.
 //! - [`replicated_log`], [`transport`]: the log and the agent launchers with which the leader runs the manager.
 //! - [`restart`]: restarts the daemons of hosts that have rebooted.
 //! - [`checkpoints`]: replicates task checkpoints.
@@ -43,6 +44,7 @@ mod tls;
 mod transport;
 mod upload;
 mod uploaded_hashes;
+mod work_files;
 
 use std::hash::{BuildHasher, RandomState};
 use std::io;

@@ -3,7 +3,7 @@
 //! that.
 //!
 //! Recovery produces the same state that `titan resume` gets from opening a local batch directory. It reads only those
-//! results from the log that the manager needs: unfinished results, and results whose files are inputs of later jobs.
+//! results from the log that the manager needs: unfinished results, and results whose files unfinished jobs may read.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -24,7 +24,7 @@ use titan_store::spool::Spool;
 use titan_store::{specification, view};
 
 use super::replicated_log::MAX_BODY_BYTES;
-use super::{Daemon, added_daemons};
+use super::{Daemon, added_daemons, work_files};
 use crate::daemon_hosts::login_nodes;
 use crate::membership::Membership;
 use crate::record::{RecordHeader, finished_attempt};
@@ -123,9 +123,10 @@ pub(super) async fn recover(
 
     let BatchSpecification { secret, mut batch, .. } = read_specification(&base_dir)?;
     batch.apply_updates(&state);
+    let batch = relocate_batch(batch, &membership, work_dir);
     // Delivering results to the user is the job of a downloading client, not of this manager. So mark finished tasks as
     // reported, unless later jobs need their results.
-    let upstream_jobs = batch.jobs_with_consumed_outputs();
+    let upstream_jobs = &batch.jobs_with_consumed_outputs() - &work_files::spent_jobs(&batch, &state);
     let needed_tasks: BTreeSet<TaskId> =
         state.unreported_completions().filter(|task| upstream_jobs.contains(&task.job)).collect();
     for task in state.unreported_tasks().filter(|task| !needed_tasks.contains(task)).collect::<Vec<_>>() {
@@ -141,7 +142,7 @@ pub(super) async fn recover(
         .map(|(task, attempt)| (attempt, task))
         .collect();
     restore_results(raft, &directory.spool(), &tasks_by_attempt, &unfinished_result_lengths)?;
-    Ok(Some(RecoveredBatch { batch: relocate_batch(batch, &membership, work_dir), directory, state }))
+    Ok(Some(RecoveredBatch { batch, directory, state }))
 }
 
 /// Lists the results that the previous manager had received but not delivered at the time of the handover.
