@@ -241,6 +241,49 @@ fn detached_batch_does_not_expire_while_its_hosts_have_it() {
 }
 
 #[test]
+fn discard_removes_only_named_finished_batch_from_its_hosts() {
+    let env = env_with_hosts();
+    let script = format!("echo {{}} >model; echo {{}} >out; {}", env.blocking_script());
+    env.run_sh(&format!("$titan map --detach --cluster c.toml -o out -s '{script}' ::: a")).assert_exit_code(0);
+    let id = latest_batch_id(&env);
+    let refusal = env.run_titan(&format!("clean --discard {id}")).assert_exit_code(1);
+    refusal.assert_stderr_contains("it has not finished").hint("titan cancel");
+    env.unblock_tasks();
+    wait_for_status(&env, "the batch has finished", |status| status["state"] == "COMPLETED");
+
+    env.run_titan("clean --discard").assert_exit_code(2);
+    assert_eq!(clean(&env, &format!("--force {id}"))["kept"][0]["reasons"], json!(["detached"]));
+    assert_eq!(clean(&env, &format!("--discard --dry-run {id}"))["batches"][0]["state"], "COMPLETED");
+    let hint = env.run_titan("status").hint("titan clean");
+    assert_eq!(env.run_titan(&format!("clean {id}")).hint("titan clean"), hint);
+    assert_eq!(count_cached(&env, "model"), 1);
+
+    env.run_hint(&hint).assert_exit_code(0);
+    env.wait_for_cleanup();
+    assert!(!exists(&env, &id) && !env.path("out").exists());
+    assert_eq!(count_cached(&env, "model"), 0);
+}
+
+#[test]
+fn discard_keeps_record_of_unreachable_host_until_clean_reaches_it() {
+    let env = TestEnv::new();
+    write_shell_cluster(&env, &["alpha"], /* slots */ 1);
+    let shell = format!(r#"'sh', '-c', 'test ! -e {} && exec sh "$@"', 'sh']"#, env.path("down").display());
+    env.write("c.toml", env.read_text("c.toml").replace("'sh']", &shell));
+    env.run_titan("map --detach --cluster c.toml echo ::: a").assert_exit_code(0);
+    let id = latest_batch_id(&env);
+    wait_for_status(&env, "the batch has finished", |status| status["state"] == "COMPLETED");
+    let report = env.run_titan("clean --json --force --cluster c.toml").single_json_object();
+    assert_eq!(report["kept"][0]["reasons"], json!(["detached"]));
+    env.write("down", "");
+    let report = env.run_titan(&format!("clean --json --discard {id}")).assert_exit_code(1).single_json_object();
+    assert_eq!(report["kept"][0]["reasons"], json!(["remote_copy"]));
+    fs::remove_file(env.path("down")).unwrap();
+    assert_removed(&env, &id);
+    env.wait_for_cleanup();
+}
+
+#[test]
 fn starting_a_batch_examines_a_bounded_number_of_protected_batches() {
     let env = TestEnv::new();
     let id = run_map(&env, "--detach echo ::: answer");

@@ -128,8 +128,9 @@ impl Diagnostic for LifecycleError {
                 batch.command("cancel")
             ),
             Self::CannotResumeDetached(batch) => format!(
-                "attach to download its results: {}; if its manager replicas are permanently lost, run: {}",
+                "attach to download its results: {}; or discard them once it has finished: {}; if its manager replicas are permanently lost, run: {}",
                 batch.command("attach"),
+                batch.command("clean --discard"),
                 batch.command("resume --recover")
             ),
             Self::NoInterruptedPipe(_) => "omit -a, or run the values as a new batch with 'titan map'".to_owned(),

@@ -15,7 +15,7 @@
 //! - [`batch_file`] builds a batch from a batch file.
 //! - [`run`] runs an open batch and records its outcome. [`monitor`] publishes its status.
 //! - [`logs`] writes `--results` and `--joblog`. [`output_files`] names the files that capture background output.
-//! - [`handle`] finds and inspects a stored batch. [`control`], [`cancel`] and [`detach`] modify it.
+//! - [`handle`] finds and inspects a stored batch. [`control`], [`cancel`], [`detach`] and [`discard`] modify it.
 //! - [`reader`] reads a batch's tasks and output, wherever it runs.
 //! - [`inputs`] snapshots the inputs. [`related_batches`] finds other batches of the same file.
 //! - [`kernel`] validates a kernel run, [`output_paths`] the paths that options name, and [`scripts`] shell scripts.
@@ -37,6 +37,7 @@ pub mod batch_file;
 mod cancel;
 mod control;
 mod detach;
+mod discard;
 mod environment;
 mod error;
 mod frontend;

@@ -62,8 +62,9 @@ pub(super) fn run(CancelArgs { target, tasks, recovery }: &CancelArgs) -> Result
     print_stderr(&format!("titan: {}", handle.describe_outcome(&end_marker)));
     if has_remote_results {
         print_stderr(&format!(
-            "  its results are still on the hosts; download them with: {}",
-            handle.stored.command("attach")
+            "  its results are still on the hosts; download them with: {}\n  or discard them with: {}",
+            handle.stored.command("attach"),
+            handle.stored.command("clean --discard")
         ));
     } else {
         handle.describe_retained_files().iter().for_each(|message| print_stderr(&format!("titan: {message}")));

@@ -273,7 +273,11 @@ fn format_text(batch: &StoredBatch, view: &BatchView, failures: &[ListedFailure<
         let attach_command = batch.command("attach");
         let _ = match view.last_exit {
             None => writeln!(text, "  detached, managed by {hosts}; attach with: {attach_command}"),
-            Some(_) => writeln!(text, "  results are still on the hosts; download them with: {attach_command}"),
+            Some(_) => writeln!(
+                text,
+                "  results are still on the hosts; download them with: {attach_command}\n  or discard them with: {}",
+                batch.command("clean --discard")
+            ),
         };
     }
     if let Some(raft_group) =

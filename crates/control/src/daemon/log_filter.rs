@@ -111,7 +111,7 @@ impl LogFilter {
         if selected_end <= offset {
             return Ok(None);
         }
-        // The header alone tells the client where its stored result starts in the log.
+        // The header alone shows the client where its stored result starts in the log.
         let mut body = if self.is_stored(attempt, selected_end) { Bytes::new() } else { record.body()? };
         body.truncate((selected_end - offset) as usize);
         Ok(Some(LogRecord { header: record.header.clone(), body }))

@@ -14,8 +14,10 @@ use titan_launch::allocation::kubernetes;
 use titan_launch::helper::storage_host;
 use titan_launch::script::CleanupScope;
 use titan_launch::{bootstrap, launcher_for};
+use titan_lifecycle::BatchHandle;
 use titan_spec::hosts::HostSelectionEnv;
-use titan_store::removal::RemovalRule;
+use titan_store::detached::DetachRecord;
+use titan_store::removal::{KeepReason, RemovalRule};
 use titan_store::retained_files::{RetainedFileIndex, retention_key};
 use titan_store::specification::reject_legacy;
 use titan_store::{BatchStore, StoredBatch, known_hosts};
@@ -41,6 +43,9 @@ pub(crate) struct CleanArgs {
     /// Also remove unread output, unfetched files and backups, of which there is no other copy
     #[arg(long)]
     force: bool,
+    /// Like --force, but also delete the results of the named detached batches without downloading them
+    #[arg(long, requires = "batches", conflicts_with = "caches")]
+    discard: bool,
     #[command(flatten)]
     hosts: HostOptions,
     /// Show what would be removed, without removing anything
@@ -60,9 +65,10 @@ Examples:
   titan clean --hosts render1   Remove the finished batches of render1, and clear its caches
   titan clean --caches          Clear the caches on the default hosts, and keep all batches
   titan clean --force k3f9      Remove batch k3f9, even if it has results that you have not read
+  titan clean --discard k3f9    Remove the finished batch k3f9, even if it is still on its hosts
 
-Without --force, titan clean keeps the only copy of anything, and lists what it kept.
-It never removes a batch that is running, interrupted or still on its hosts.";
+Without --force or --discard, titan clean keeps the only copy of anything, and lists what it kept.
+It never removes a batch that is running or interrupted.";
 
 pub(super) fn run(args: &CleanArgs) -> Result<u8, CliError> {
     let store = BatchStore::locate_existing(args.storage.batch_dir.as_deref())?;
@@ -78,15 +84,30 @@ pub(super) fn run(args: &CleanArgs) -> Result<u8, CliError> {
         })?;
     }
     let mut report = CleanReport { is_dry_run: args.dry_run, ..CleanReport::default() };
-    let rule = if args.force { RemovalRule::Forced } else { RemovalRule::Unprotected(cluster.state) };
+    let rule = if args.force || args.discard { RemovalRule::Forced } else { RemovalRule::Unprotected(cluster.state) };
     let uses_hosts_of_batches = !args.batches.is_empty() && !request.specifies_hosts();
     let mut batch_hosts = BTreeMap::new();
     let mut keys = Vec::new();
+    let mut has_failed_to_discard = false;
     for batch in batches.into_iter().filter(|_| !args.caches) {
         // These cannot be read after the removal.
         let key = batch.specification(&reject_legacy).map(|specification| retention_key(specification.secret));
-        let hosts = if uses_hosts_of_batches { hosts_with_kept_files(&batch) } else { Vec::new() };
-        if remove_batch(&batch, rule, &mut report) {
+        let detach_record = DetachRecord::read(&batch.path).filter(|_| args.discard);
+        let hosts = match &detach_record {
+            _ if !uses_hosts_of_batches => Vec::new(),
+            // The machine that started the batch may still fetch its files.
+            Some(record) if record.adopted_id.is_some() => Vec::new(),
+            // Only the log on the hosts shows which of them have kept files.
+            Some(record) => hosts_of(&batch).into_iter().chain(record.hosts().cloned()).collect(),
+            None => hosts_with_kept_files(&batch),
+        };
+        let is_removed = if detach_record.is_some() {
+            discard_batch(&batch, &mut report)
+        } else {
+            remove_batch(&batch, rule, &mut report)
+        };
+        has_failed_to_discard |= args.discard && !is_removed;
+        if is_removed {
             keys.extend(key);
             batch_hosts.extend(hosts.into_iter().map(|host| (host.name.clone(), host)));
         }
@@ -104,7 +125,8 @@ pub(super) fn run(args: &CleanArgs) -> Result<u8, CliError> {
     };
     report.hosts = clean_hosts(cluster, scope, !args.dry_run)?;
     if args.json { print_json("clean", report.to_json()) } else { print(report.to_text()) }?;
-    Ok(if report.hosts.iter().all(|(_, result)| result.is_ok()) { exit::SUCCESS } else { exit::TASKS_FAILED })
+    let has_cleaned_all_hosts = report.hosts.iter().all(|(_, result)| result.is_ok());
+    Ok(if has_cleaned_all_hosts && !has_failed_to_discard { exit::SUCCESS } else { exit::TASKS_FAILED })
 }
 
 /// Returns the named batches, or else the batches of the named hosts, or else all batches.
@@ -153,6 +175,34 @@ fn remove_batch(batch: &StoredBatch, rule: RemovalRule, report: &mut CleanReport
     }
     report.removed_batches.push(entry);
     true
+}
+
+/// Like [`remove_batch`], for a detached batch whose results the user does not want.
+fn discard_batch(batch: &StoredBatch, report: &mut CleanReport) -> bool {
+    let handle = BatchHandle::new(batch.clone(), frontend::terminal());
+    let outcome = handle.check_discardable().and_then(|end_marker| {
+        if !report.is_dry_run {
+            handle.discard_results(&end_marker)?;
+        }
+        Ok(end_marker.state)
+    });
+    let keep_reason = match outcome {
+        Err(error) => {
+            let hint = error.remedy.map(|hint| format!("\n  {hint}")).unwrap_or_default();
+            print_stderr(&format!("titan: {}{hint}", error.problem));
+            KeepReason::Detached
+        }
+        Ok(state) if report.is_dry_run => {
+            let total_bytes = total_size_bytes(&batch.path);
+            report.removed_batches.push(RemovedBatch { batch: batch.clone(), total_bytes, state });
+            return true;
+        }
+        // Only the local batch knows where the remaining copies are.
+        Ok(_) if DetachRecord::last_leftover(&batch.path).is_some() => KeepReason::RemoteCopy,
+        Ok(_) => return remove_batch(batch, RemovalRule::Forced, report),
+    };
+    report.kept_batches.push((batch.clone(), vec![keep_reason]));
+    false
 }
 
 fn clean_hosts(cluster: Cluster, scope: CleanupScope, should_remove: bool) -> Result<Vec<HostCleanupResult>, CliError> {

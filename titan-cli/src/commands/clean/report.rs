@@ -109,7 +109,11 @@ fn explain(reason: KeepReason, batch: &StoredBatch) -> String {
     match reason {
         KeepReason::Running => "running".to_owned(),
         KeepReason::Interrupted => format!("interrupted; resume with: {}", batch.command("resume")),
-        KeepReason::Detached => format!("still on its hosts; download with: {}", batch.command("attach")),
+        KeepReason::Detached => format!(
+            "still on its hosts; download with: {}; or discard once finished with: {}",
+            batch.command("attach"),
+            batch.command("clean --discard")
+        ),
         KeepReason::UnreadOutput => format!("unread output; print with: {}", batch.command("attach")),
         KeepReason::UnprintedOutput => format!("unprinted output; print with: {}", batch.command("resume")),
         KeepReason::UnfetchedFiles => format!("unfetched files; download with: {}", batch.command("fetch")),
