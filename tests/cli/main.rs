@@ -135,6 +135,8 @@ mod services;
 #[cfg(target_os = "linux")]
 mod signals;
 #[cfg(target_os = "linux")]
+mod sleep_inhibitor;
+#[cfg(target_os = "linux")]
 mod split;
 #[cfg(target_os = "linux")]
 mod sync;
