@@ -71,6 +71,8 @@ mod file_oracle;
 #[cfg(target_os = "linux")]
 mod follow;
 #[cfg(target_os = "linux")]
+mod full_host_disk;
+#[cfg(target_os = "linux")]
 mod gnu_parallel;
 #[cfg(target_os = "linux")]
 mod gpus;

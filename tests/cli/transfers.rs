@@ -4,9 +4,10 @@ use std::fs;
 
 use rustix::process::Signal;
 use serde_json::Value;
-use titan_tests::test_env::TestEnv;
-use titan_tests::test_env::batches::spawn_titan;
+use titan_tests::test_env::batches::{kill_titan, spawn_titan};
 use titan_tests::test_env::shell_hosts::{wait_for_status, write_shell_cluster};
+use titan_tests::test_env::{TestEnv, WAIT_TIMEOUT};
+use titan_tests::testbed::wait_until;
 
 const INPUT_BYTES: u64 = 2_000_000;
 /// The traffic of a batch whose inputs the host has, apart from a small edit.
@@ -120,6 +121,31 @@ fn interrupted_upload_of_detached_batch_continues_with_suggested_command() {
     env.unblock_tasks();
     let output = env.run_sh("$titan detach >/dev/null && $titan attach").assert_exit_code(0);
     assert_eq!(output.stdout_text(), env.run_sh("cksum data").stdout_text());
+}
+
+#[test]
+fn repeated_command_continues_the_upload_of_a_killed_one() {
+    for options in ["-i {}", "-i {} --detach"] {
+        let env = env_with_stalling_link("stall | sh");
+        let map = format!("$titan map --cluster c.toml {options} cksum ::: data");
+        let process = spawn_titan(&env, &map);
+        let find_partial_file = format!("find ~/.cache/titan -path '*/.incoming-*' -size +{}c", INPUT_BYTES * 2 / 5);
+        wait_until(WAIT_TIMEOUT, "the upload has stalled", || !env.run_sh(&find_partial_file).stdout.is_empty());
+        kill_titan(process);
+        // The first batch's process on the host notices nothing, because its link still stalls.
+        write_shell_cluster(&env, &["alpha"], /* slots */ 1);
+        let cluster = env.read_text("c.toml");
+        env.write(
+            "c.toml",
+            cluster.replace("'sh']", &format!("'sh', '-c', 'tee -a {} | sh']", env.path("sent").display())),
+        );
+        let attach = if options.contains("--detach") { ">/dev/null && $titan attach" } else { "" };
+        let output = env.run_sh(&format!("{map} {attach}")).assert_exit_code(0);
+        assert_eq!(output.stdout_text(), env.run_sh("cksum data").stdout_text());
+        let bytes = env.read("sent").len() as u64;
+        assert!(bytes < INPUT_BYTES * 3 / 4, "{options}: {bytes}");
+        env.unblock_tasks();
+    }
 }
 
 #[test]

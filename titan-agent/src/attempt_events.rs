@@ -7,6 +7,7 @@ use titan_proto::message::ToManager;
 use titan_proto::service::ServiceEndpoint;
 
 use crate::core::AttemptCompletion;
+use crate::results::OutputFileExtent;
 use crate::slot_pool::SlotBacklog;
 
 /// The failure reason for a task whose job is not registered with its executor.
@@ -18,6 +19,8 @@ pub(crate) enum AttemptEvent {
     Started,
     /// The next chunk of the attempt's output stream.
     Output(Vec<u8>),
+    /// A later part of the output stream is the content of an output file.
+    OutputFile(OutputFileExtent),
     /// A message for the user, such as a warning, to forward to the manager.
     Notice(ToManager),
     /// The next chunk of a checkpoint: saved files from which a later attempt can resume the task.

@@ -5,7 +5,8 @@ use std::fs::{self, File, TryLockError};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use titan_fs::{cache, private_dir};
+use titan_fs::cache::{self, CacheEntry};
+use titan_fs::private_dir;
 use titan_platform::{bundle, directories, executable};
 
 /// File name prefix of a cached agent executable. The rest of the name is the executable's hash.
@@ -24,9 +25,7 @@ pub(crate) fn prune_cache() {
     if let (Some(dir), Some(name)) = (current_exe.parent(), current_exe.file_name())
         && is_agent_name(name)
         && private_dir::is_private(dir)
-        // Do not prune while a host daemon of Titan 0.2.0 has state on this host. After a reboot, such a daemon can
-        // only be restarted from its cached executable.
-        && legacy_daemon_roots().flat_map(fs::read_dir).flatten().next().is_none()
+        && !has_legacy_daemon()
     {
         prune(dir, name);
     }
@@ -44,6 +43,37 @@ pub fn legacy_daemon_roots() -> impl Iterator<Item = PathBuf> {
     let preferred = directories::state().map(|state_home| state_home.join("titan/deputies"));
     let fallback = Some(PathBuf::from(fallback)).filter(|root| private_dir::is_private(root));
     preferred.filter(|root| root.is_dir()).into_iter().chain(fallback)
+}
+
+/// Lists the agents in `dir` that were uploaded more than `min_age` ago and are not running on this machine.
+pub(crate) fn list_unused(dir: &Path, min_age: Duration) -> Vec<CacheEntry> {
+    if has_legacy_daemon() {
+        return Vec::new();
+    }
+    let to_entry = |path: PathBuf| {
+        let metadata = path.metadata().ok().filter(|metadata| cache::age(metadata) > min_age)?;
+        // Linux refuses to open a running executable for writing. An agent with its own libraries holds a lock instead.
+        let is_running = !File::options().write(true).open(&path).is_ok_and(|file| file.try_lock().is_ok());
+        let is_current = executable::path().is_ok_and(|current_exe| current_exe == path);
+        (!is_running && !is_current).then(|| CacheEntry {
+            path,
+            size_bytes: metadata.len(),
+            idle_time: cache::age(&metadata),
+        })
+    };
+    cache::dir_entries(dir).filter(|path| path.file_name().is_some_and(is_agent_name)).filter_map(to_entry).collect()
+}
+
+/// Removes an agent and its libraries. What cannot be removed stays in the cache.
+pub(crate) fn remove(path: &Path) {
+    let _ = fs::remove_dir_all(path.with_extension(bundle::EXTENSION));
+    let _ = fs::remove_file(path);
+}
+
+/// Returns true if a host daemon of Titan 0.2.0 has state on this host. After a reboot, such a daemon can only be
+/// restarted from its cached executable.
+fn has_legacy_daemon() -> bool {
+    legacy_daemon_roots().flat_map(fs::read_dir).flatten().next().is_some()
 }
 
 fn prune(dir: &Path, current_name: &OsStr) {
@@ -67,8 +97,7 @@ fn prune(dir: &Path, current_name: &OsStr) {
         // itself.
         let is_locked = |file: File| matches!(file.try_lock(), Err(TryLockError::WouldBlock));
         if !(library_dir.exists() && File::open(path).is_ok_and(is_locked)) {
-            let _ = fs::remove_dir_all(library_dir);
-            let _ = fs::remove_file(path);
+            remove(path);
         }
     }
 }

@@ -7,15 +7,16 @@
 //! Each module depends only on modules in earlier layers.
 //!
 //! 1. Process and host utilities: `version` (build IDs), `env_vars` (internal environment variables), [`addresses`] (IP
-//!    addresses), `poll`, `suspension` (time spent suspended) and `panics`.
+//!    addresses), `poll`, `suspension` (time spent suspended), `in_use_marker` (which agents use the host cache) and
+//!    `panics`.
 //! 2. Decision logic without I/O: [`admission`] decides which manager to accept, and [`core`] is the state machine that
 //!    starts and stops attempts.
 //! 3. Resources: [`gpu`] (GPU detection and assignment) and `capacity` (limits on concurrent tasks).
 //! 4. [`files`] (inputs and outputs of commands), [`executable_cache`] (agent binaries) and `slot_pool` (one thread per
 //!    slot).
-//! 5. `scratch` (the scratch directory), `venv` (Python environments), `attempt_events` (the executors' reports) and
-//!    [`results`] (data that the manager has not acknowledged).
-//! 6. The executors: `kernel_executor` runs kernels, and `process` runs commands.
+//! 5. `scratch` (the scratch directory), `venv` (Python environments) and [`results`] (data that the manager has not
+//!    acknowledged).
+//! 6. The executors: `kernel_executor` runs kernels, and `process` runs commands. `attempt_events` has their reports.
 //! 7. [`mod@serve`]: the entry point and the event loop, which connects the state machine to a manager.
 
 #![forbid(unsafe_code)]
@@ -29,6 +30,7 @@ mod env_vars;
 pub mod executable_cache;
 pub mod files;
 pub mod gpu;
+mod in_use_marker;
 mod kernel_executor;
 mod panics;
 mod poll;

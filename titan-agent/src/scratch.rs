@@ -23,7 +23,7 @@ use std::hash::{BuildHasher, RandomState};
 use std::io;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Path, PathBuf};
-use std::sync::Mutex;
+use std::sync::{Arc, Mutex};
 
 use titan_fs::cache::{self, force_remove};
 use titan_fs::dir_locks::DirLocks;
@@ -34,6 +34,7 @@ use titan_platform::machine;
 use titan_platform::sync::lock;
 use titan_proto::id::AttemptId;
 
+use crate::files::eviction::CacheEvictor;
 use crate::files::retained::{AttemptKey, RetainedFileStore};
 use crate::files::start_marker::changes_since;
 
@@ -60,6 +61,8 @@ pub(crate) struct ScratchDirs {
     pub(crate) id: String,
     /// Shows other agents and cleaners which directories are in use.
     pub(crate) dir_locks: DirLocks,
+    /// Frees space at the expense of the host cache, and of the blob stores in the scratch directories.
+    pub(crate) evictor: Arc<CacheEvictor>,
     /// The directories of outputs that the manager has not acknowledged.
     sent_dirs: Mutex<BTreeMap<AttemptId, PathBuf>>,
     /// Private parents that are not in use. Creating one for each task would slow down short commands.
@@ -71,9 +74,11 @@ impl ScratchDirs {
     pub(crate) fn new(id: &str) -> Self {
         let name = format!("{SCRATCH_PREFIX}{id}");
         let fallback_dir_path = Path::new(FALLBACK_PARENT).join(&name);
+        let primary_dir = std::env::temp_dir().join(&name);
         Self {
-            cache_scratch_dir: cache::preferred_dir().join(&name),
-            primary_dir: std::env::temp_dir().join(name),
+            evictor: Arc::new(CacheEvictor::new(vec![primary_dir.clone(), fallback_dir_path.clone()])),
+            cache_scratch_dir: cache::preferred_dir().join(name),
+            primary_dir,
             fallback_dir_path,
             id: id.to_owned(),
             dir_locks: DirLocks::default(),
@@ -98,8 +103,10 @@ impl ScratchDirs {
             let fallback = || self.fallback_dir().filter(|fallback| self.create_locked(fallback).is_ok());
             scratch_dir = self.ensure_cache_scratch_dir().or_else(fallback).unwrap_or(scratch_dir);
         }
-        if !scratch_dir.join(BATCH_KEY_FILE).exists() {
-            fs::write(scratch_dir.join(BATCH_KEY_FILE), batch_key.to_string())?;
+        let key_path = scratch_dir.join(BATCH_KEY_FILE);
+        // A full disk may have left the file empty.
+        if !key_path.metadata().is_ok_and(|metadata| metadata.len() > 0) {
+            self.evictor.retry_if_full(scratch_dir, || fs::write(&key_path, batch_key.to_string()))?;
         }
         Ok(scratch_dir)
     }
@@ -114,7 +121,7 @@ impl ScratchDirs {
 
     /// Creates a private directory, and locks it to show that it is in use.
     fn create_locked(&self, path: &Path) -> io::Result<()> {
-        private_dir::ensure(path).map(|()| self.dir_locks.hold(path))
+        self.evictor.retry_if_full(path, || private_dir::ensure(path)).map(|()| self.dir_locks.hold(path))
     }
 
     /// Locks the directories that have appeared since the last call, and releases those that are gone.
@@ -220,7 +227,7 @@ impl ScratchDirs {
             let parents = siblings.filter(|(name, path)| name.starts_with(&prefix) && private_dir::is_private(path));
             let parents: Vec<PathBuf> = parents.map(|(_, path)| path).collect();
             if private_dir::is_private(scratch_dir) {
-                retain_unfinished(scratch_dir, &parents);
+                retain_unfinished(scratch_dir, &parents, &self.evictor);
             }
             parents.iter().for_each(|parent| force_remove(parent));
             force_remove(scratch_dir);
@@ -268,13 +275,13 @@ fn attempt_dirs(directory: &Path) -> impl Iterator<Item = (AttemptKey, PathBuf)>
 }
 
 /// Moves the files that unfinished attempts created or modified to the batch's [`RetainedFileStore`].
-fn retain_unfinished(scratch_dir: &Path, private_parents: &[PathBuf]) {
+fn retain_unfinished(scratch_dir: &Path, private_parents: &[PathBuf], evictor: &Arc<CacheEvictor>) {
     let Some(batch_key) =
         fs::read_to_string(scratch_dir.join(BATCH_KEY_FILE)).ok().and_then(|batch_key| batch_key.parse().ok())
     else {
         return;
     };
-    let store = RetainedFileStore::new(batch_key);
+    let store = RetainedFileStore::new(batch_key, Arc::clone(evictor));
     let task_dirs: Vec<_> = private_parents.iter().flat_map(|parent| attempt_dirs(parent)).collect();
     for (attempt_key, directory) in &task_dirs {
         collect_outside_files(scratch_dir, directory, *attempt_key);

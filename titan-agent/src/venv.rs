@@ -14,16 +14,14 @@ use std::time::Duration;
 
 use rustix::process::{Pid, Signal, kill_process_group};
 use titan_blobs::archive::ArchiveUnpacker;
-use titan_fs::{cache, merge_into};
+use titan_fs::cache::{self, VENV_COMPLETE_MARKER, VENVS_DIR};
+use titan_fs::merge_into;
 use titan_platform::fs::{anonymous_file, sync, sync_file_system};
 use titan_proto::command::SETUP_STATUS_CHECK;
 use titan_proto::files::BlobId;
 use titan_proto::helper::{ARCHIVE_PREFIX_DIR, ARCHIVE_SITE_DIR, HelperReply, Python};
 use titan_proto::terminal::last_visible_lines;
 
-const VENVS_DIR: &str = "venvs";
-/// A file that marks an environment as complete. Its modification time records the last use.
-const COMPLETE_MARKER: &str = ".titan-complete";
 /// The subdirectory into which an archive of packages is unpacked first. Its files are then renamed into the
 /// environment, so that tasks that are using the environment never see a partially written file.
 const STAGING_DIR: &str = ".titan-staging";
@@ -57,8 +55,9 @@ const ADD_UV_TO_PATH: &str = r#"PATH="$PATH:$HOME/.local/bin:$HOME/.cargo/bin""#
 pub(crate) fn find(dependencies_hash: BlobId, host_name: &str) -> Option<PathBuf> {
     let links =
         cache::existing_dirs().map(|cache_dir| cache_dir.join(VENVS_DIR).join(link_name(dependencies_hash, host_name)));
-    let venv = links.filter_map(|link| fs::canonicalize(link).ok()).find(|venv| venv.join(COMPLETE_MARKER).exists())?;
-    let _ = fs::write(venv.join(COMPLETE_MARKER), "\n");
+    let venv =
+        links.filter_map(|link| fs::canonicalize(link).ok()).find(|venv| venv.join(VENV_COMPLETE_MARKER).exists())?;
+    let _ = fs::write(venv.join(VENV_COMPLETE_MARKER), "\n");
     Some(venv)
 }
 
@@ -113,7 +112,7 @@ impl VenvInstaller {
         // The lock ensures that hosts that share a home directory install the environment only once.
         let install_lock = File::create(path.with_added_extension("lock"))?;
         install_lock.lock()?;
-        let reply = if path.join(COMPLETE_MARKER).exists() {
+        let reply = if path.join(VENV_COMPLETE_MARKER).exists() {
             publish(&path, &link_names)?;
             HelperReply::Done
         } else {
@@ -171,7 +170,7 @@ impl VenvInstaller {
         let PendingVenv { path, site_packages, link_names, unpacker, _lock: install_lock } =
             self.pending.take().ok_or_else(not_open_error)?;
         let staging_dir = path.join(STAGING_DIR);
-        let was_complete = path.join(COMPLETE_MARKER).exists();
+        let was_complete = path.join(VENV_COMPLETE_MARKER).exists();
         cache::force_remove(&path.join(FALLBACK_STORE_ROOT));
         let install = || {
             unpacker?.finish()?;
@@ -247,7 +246,7 @@ fn not_open_error() -> io::Error {
 
 /// Marks an environment as complete, and atomically points each host's symlink at it.
 fn publish(venv: &Path, link_names: &[String]) -> io::Result<()> {
-    fs::write(venv.join(COMPLETE_MARKER), "\n")?;
+    fs::write(venv.join(VENV_COMPLETE_MARKER), "\n")?;
     for link in link_names.iter().map(|name| venv.with_file_name(name)) {
         let create_link = |temp_path: &Path| symlink(venv.file_name().unwrap_or_default(), temp_path);
         titan_fs::replace_with(&link, &venv.with_added_extension("link"), create_link)?;
@@ -258,7 +257,7 @@ fn publish(venv: &Path, link_names: &[String]) -> io::Result<()> {
 /// Removes the environments that have been unused for [`MAX_UNUSED_AGE`], and then any dangling symlinks.
 fn remove_unused(venvs_dir: &Path) {
     for path in cache::dir_entries(venvs_dir).filter(|path| !path.is_symlink() && path.is_dir()) {
-        if fs::metadata(path.join(COMPLETE_MARKER))
+        if fs::metadata(path.join(VENV_COMPLETE_MARKER))
             .or_else(|_| fs::metadata(&path))
             .is_ok_and(|metadata| cache::age(&metadata) > MAX_UNUSED_AGE)
         {

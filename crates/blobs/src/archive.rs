@@ -17,7 +17,8 @@ use titan_proto::files::{
     encode_entry, is_safe_symlink, parent_dirs, relative_target,
 };
 
-const READ_BUFFER_BYTES: usize = 32 << 10;
+/// Length of each record of a file's content, except the last.
+pub const CONTENT_RECORD_BYTES: usize = 32 << 10;
 
 /// A callback that receives the records of an archive. Returning an error aborts packing.
 pub type RecordSink<'r> = &'r mut dyn FnMut(CaptureChannel, &[u8]) -> io::Result<()>;
@@ -155,14 +156,14 @@ pub fn pack_entry(
     let encoded = encode_entry(&entry).filter(|_| entry.validation_error().is_none());
     sink(CaptureChannel::Entry, &encoded.ok_or_else(|| with_path(io::Error::other("the path is too long")))?)?;
     let Some(mut file) = file else { return Ok(()) };
-    let mut buffer = vec![0; READ_BUFFER_BYTES];
+    let mut buffer = vec![0; CONTENT_RECORD_BYTES];
     while file.limit() > 0 {
-        match file.read(&mut buffer) {
-            Ok(0) => return Err(with_path(io::Error::other("the file was truncated during the transfer"))),
-            Ok(len) => sink(CaptureChannel::Content, &buffer[..len])?,
-            Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-            Err(error) => return Err(with_path(error)),
-        }
+        let record = &mut buffer[..file.limit().min(CONTENT_RECORD_BYTES as u64) as usize];
+        file.read_exact(record).map_err(|error| match error.kind() {
+            io::ErrorKind::UnexpectedEof => with_path(io::Error::other("the file was truncated during the transfer")),
+            _ => with_path(error),
+        })?;
+        sink(CaptureChannel::Content, record)?;
     }
     Ok(())
 }
@@ -243,7 +244,7 @@ impl ArchiveUnpacker {
     /// # Errors
     /// See [`Self::push`] and [`Self::finish`].
     pub fn unpack_all(&mut self, mut archive: impl Read) -> io::Result<()> {
-        let mut buffer = vec![0; 8 * READ_BUFFER_BYTES];
+        let mut buffer = vec![0; 8 * CONTENT_RECORD_BYTES];
         loop {
             match archive.read(&mut buffer)? {
                 0 => return self.finish(),

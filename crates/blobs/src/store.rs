@@ -1,7 +1,7 @@
 //! A content-addressed store for the blobs (file contents, identified by hash) that a host has downloaded.
 //!
 //! Blobs are committed atomically. When the store exceeds its size limit, it evicts the least recently used blobs,
-//! except those that this agent needs or that another agent used recently. Blobs are sharded over 256 subdirectories,
+//! except those that any agent needs or that another agent used recently. Blobs are sharded over 256 subdirectories,
 //! because file systems slow down when one directory holds around 100,000 files.
 //!
 //! A blob's modification time serves two purposes: the seconds record its last use, and the nanoseconds hold a marker
@@ -23,19 +23,18 @@ use titan_platform::{StorageMedium, executable};
 use titan_proto::files::BlobId;
 
 use crate::parallel::map_chunks;
-use crate::partial::PartialBlob;
+use crate::partial::{self, PartialBlob, PartialDirOwner};
+use crate::pins::PinnedBlobs;
 
 /// The size limit of a host's store.
 pub const DEFAULT_MAX_BYTES: u64 = 10 << 30;
 /// How long a blob is protected from eviction after another agent used it, since that agent may still need it.
-const EVICTION_GRACE_PERIOD: Duration = Duration::from_secs(600);
+pub(crate) const EVICTION_GRACE_PERIOD: Duration = Duration::from_secs(600);
 /// Minimum interval between updates of a blob's last-use time. Must be well below [`EVICTION_GRACE_PERIOD`].
 const TOUCH_INTERVAL: Duration = Duration::from_secs(60);
 /// Age at which a partial (not fully downloaded) blob is considered abandoned.
 const ABANDONED_AGE: Duration = Duration::from_secs(3 * 24 * 3_600);
 
-/// Name prefix of the directories that hold partial blobs.
-const PARTIAL_DIR_PREFIX: &str = ".incoming-";
 /// The subdirectory with a symlink to the latest version of each large file.
 const VERSION_LINKS_DIR: &str = "latest";
 /// The marker of a blob that was verified after a reboot or on another machine. Its content must have come from a disk,
@@ -75,21 +74,10 @@ pub fn candidate_dirs(scratch_dirs: Vec<PathBuf>) -> Vec<PathBuf> {
     persistent_dir().into_iter().chain(disk_dirs.into_iter().chain(memory_dirs).map(|dir| dir.join("blobs"))).collect()
 }
 
-/// Returns the name of the directory for this host's resumable blobs. Several hosts may share a store, and file locks
-/// are reliable only within one of them.
-fn host_partial_dir_name() -> String {
-    format!("{PARTIAL_DIR_PREFIX}{}", rustix::system::uname().nodename().to_string_lossy())
-}
-
-/// Returns the name of an agent's directory for its other partial blobs.
-fn partial_dir_name(agent_pid: u32) -> String {
-    format!("{}-{agent_pid}", host_partial_dir_name())
-}
-
 /// Removes the partial blobs of an agent that has exited.
 pub fn remove_partial_blobs(agent_pid: u32) {
     if let Some(dir) = persistent_dir() {
-        let _ = fs::remove_dir_all(dir.join(partial_dir_name(agent_pid)));
+        let _ = fs::remove_dir_all(dir.join(partial::process_dir_name(agent_pid)));
     }
 }
 
@@ -103,7 +91,7 @@ impl Drop for BlobStore {
 impl BlobStore {
     /// Opens the store in `dir`, creating the directory and its parent if needed. Both must be private to this user.
     pub fn open(dir: PathBuf, max_bytes: u64) -> io::Result<Self> {
-        let partial_dir = dir.join(partial_dir_name(std::process::id()));
+        let partial_dir = dir.join(partial::process_dir_name(std::process::id()));
         let store = Self {
             dir,
             partial_dir,
@@ -113,10 +101,13 @@ impl BlobStore {
             verified_blobs: BTreeSet::new(),
         };
         store.create_dirs()?;
-        let is_abandoned = |entry: &DirEntry| entry.metadata().is_ok_and(|metadata| age(&metadata) > ABANDONED_AGE);
+        let is_abandoned = |entry: &DirEntry| {
+            let is_locked = || File::open(entry.path()).is_ok_and(|file| partial::is_locked_by_other(&file));
+            entry.metadata().is_ok_and(|metadata| age(&metadata) > ABANDONED_AGE) && !is_locked()
+        };
         // Remove the partial blobs that no download has resumed, and those of agents whose supervisor was killed.
         for subdir in fs::read_dir(&store.dir)?.flatten() {
-            if subdir.file_name().as_encoded_bytes().starts_with(PARTIAL_DIR_PREFIX.as_bytes()) {
+            if PartialDirOwner::of(&subdir.path()).is_some() {
                 let is_dir_abandoned = is_abandoned(&subdir);
                 let files = fs::read_dir(subdir.path()).into_iter().flatten().flatten();
                 files.filter(is_abandoned).for_each(|file| drop(fs::remove_file(file.path())));
@@ -183,11 +174,9 @@ impl BlobStore {
 
     /// Creates the file of a blob that is deleted unless it is committed.
     pub fn create_partial(&self, id: BlobId) -> io::Result<PartialBlob> {
-        // Several threads may write the same blob.
-        static NEXT_NUMBER: AtomicU64 = AtomicU64::new(0);
-        let number = NEXT_NUMBER.fetch_add(1, Ordering::Relaxed);
         let create = || {
-            PartialBlob::create(id, self.partial_path(&self.partial_dir, id)?.with_added_extension(number.to_string()))
+            self.ensure_partial_dir(&self.partial_dir)?;
+            PartialBlob::create(id, self.private_partial_path(id))
         };
         // Another store of this process may have just removed the directory.
         create().or_else(|error| if error.kind() == io::ErrorKind::NotFound { create() } else { Err(error) })
@@ -195,17 +184,25 @@ impl BlobStore {
 
     /// Opens the file of a blob that outlives this process, with whatever an interrupted download has written to it.
     pub(crate) fn resume_partial(&self, id: BlobId, size_bytes: u64) -> io::Result<PartialBlob> {
-        let path = self.partial_path(&self.dir.join(host_partial_dir_name()), id)?;
-        PartialBlob::resume(id, path, size_bytes)?.map_or_else(|| self.create_partial(id), Ok)
+        let dir = self.dir.join(partial::host_dir_name());
+        self.ensure_partial_dir(&dir)?;
+        let path = dir.join(format!("{}{id}", partial::FILE_PREFIX));
+        let partial = PartialBlob::resume(id, path, self.private_partial_path(id), size_bytes)?;
+        partial.map_or_else(|| self.create_partial(id), Ok)
     }
 
-    /// Returns the path of a partial blob in `dir`, and creates that directory if needed.
-    fn partial_path(&self, dir: &Path, id: BlobId) -> io::Result<PathBuf> {
-        if !private_dir::is_private(dir) {
-            self.create_dirs()?;
-            private_dir::ensure(dir)?;
+    /// Returns a new path in this process's directory. Several threads may write the same blob.
+    fn private_partial_path(&self, id: BlobId) -> PathBuf {
+        static NEXT_NUMBER: AtomicU64 = AtomicU64::new(0);
+        self.partial_dir.join(format!("{}{id}.{}", partial::FILE_PREFIX, NEXT_NUMBER.fetch_add(1, Ordering::Relaxed)))
+    }
+
+    fn ensure_partial_dir(&self, dir: &Path) -> io::Result<()> {
+        if private_dir::is_private(dir) {
+            return Ok(());
         }
-        Ok(dir.join(format!(".{id}")))
+        self.create_dirs()?;
+        private_dir::ensure(dir)
     }
 
     /// Returns the links to the latest version of the file at `path`: one for the whole path, and one for the file
@@ -238,6 +235,7 @@ impl BlobStore {
             partial.discard();
             return Ok(false);
         }
+        partial.acquire()?;
         let path = blob_path(&self.dir, partial.id);
         mark_verified(&partial.file, boot_marker_nanos());
         let rename = || fs::rename(&partial.temp_file.path, &path);
@@ -271,6 +269,7 @@ impl BlobStore {
             }
         }
         blobs.sort();
+        let pinned = PinnedBlobs::read(&self.dir);
         let mut total_bytes: u64 = blobs.iter().map(|(_, size_bytes, _)| size_bytes).sum();
         for (last_used, size_bytes, id) in blobs {
             if total_bytes <= self.max_bytes {
@@ -280,6 +279,7 @@ impl BlobStore {
             let is_recent = wall_clock().duration_since(last_used).map_or(true, |age| age < EVICTION_GRACE_PERIOD);
             let is_used_by_this_agent = self.verified_blobs.contains(&id);
             if !is_in_use(id)
+                && !pinned.contains(id)
                 && (is_used_by_this_agent || !is_recent)
                 && fs::remove_file(blob_path(&self.dir, id)).is_ok()
             {
@@ -308,7 +308,7 @@ pub fn blob_path(dir: &Path, id: BlobId) -> PathBuf {
     dir.join(&name[..2]).join(name)
 }
 
-fn parse_blob_id(name: &[u8]) -> Option<BlobId> {
+pub(crate) fn parse_blob_id(name: &[u8]) -> Option<BlobId> {
     let text = std::str::from_utf8(name).ok().filter(|text| text.len() == 64)?;
     let mut id = [0; 32];
     for (index, byte) in id.iter_mut().enumerate() {

@@ -11,6 +11,21 @@ use titan_platform::{directories, executable};
 
 use crate::private_dir;
 
+/// The subdirectory with the Python environments.
+pub const VENVS_DIR: &str = "venvs";
+/// A file that marks a Python environment as complete. Its modification time records the last use.
+pub const VENV_COMPLETE_MARKER: &str = ".titan-complete";
+
+/// A cached file or directory that nothing is using.
+#[derive(Debug)]
+#[expect(missing_docs, reason = "the field names are self-explanatory")]
+pub struct CacheEntry {
+    pub path: PathBuf,
+    pub size_bytes: u64,
+    /// The time since the last use.
+    pub idle_time: Duration,
+}
+
 /// Returns the candidate cache directories in order of preference. The shell script that installs and starts the agent
 /// uses the same order.
 fn candidate_dirs() -> Vec<PathBuf> {

@@ -14,8 +14,8 @@ struct Inhibitor {
     args: &'static str,
 }
 
-/// The inhibitors in order of preference. GNOME ignores logind's `idle` lock, and on KDE that lock also keeps the screen
-/// from locking.
+/// The inhibitors in order of preference. GNOME ignores logind's `idle` lock, and on KDE that lock also keeps the
+/// screen from locking.
 const INHIBITORS: [Inhibitor; 4] = [
     Inhibitor {
         desktop: Some("GNOME"),

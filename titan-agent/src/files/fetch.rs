@@ -6,17 +6,21 @@
 //! A [`BlobDownloader`] requests the blobs in the order in which attempts need them. A failed download fails only the
 //! attempts that need that blob.
 //!
+//! The blobs of an attempt are pinned until it has copied them. If the disk is short of space, the downloads of an
+//! attempt are *postponed* until the attempts before it have done so.
+//!
 //! A *single-use* blob ([`BlobId::single_use`]) never enters a store. Its file is deleted when its attempt finishes.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io::{self, Read};
 use std::os::unix::ffi::OsStrExt;
 use std::path::PathBuf;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use titan_blobs::download::{BlobDownloader, DownloadError, DownloadEvent};
 use titan_blobs::partial::TempBlobFile;
+use titan_blobs::pins::BlobPin;
 use titan_blobs::store::open_blob;
 use titan_fs::{as_path, cache};
 use titan_proto::codec;
@@ -28,12 +32,18 @@ use titan_proto::files::{
 use titan_proto::id::AttemptId;
 use titan_proto::message::AttemptOutcome;
 
+use super::eviction::{CacheEvictor, DownloadReclaimer, has_room_to_cache};
 use super::materialize::MaterializeError;
 use super::messages::{FetchCommand, FetchEvent, StagedInputs};
 
 /// How long a check that a file set's blobs are stored remains valid, per blob in the set. Rechecking is necessary only
 /// because the user may delete a store.
 const RECHECK_INTERVAL_PER_BLOB: Duration = Duration::from_millis(1);
+
+/// An attempt whose own inputs are smaller is never postponed.
+const MIN_POSTPONED_BYTES: u64 = 64 << 10;
+/// Maximum time that an attempt is postponed. The attempts before it may be waiting for it, if it is a service's.
+const MAX_POSTPONEMENT: Duration = Duration::from_secs(60);
 
 /// Tracks the file sets that attempts need, and downloads their missing blobs.
 #[derive(Default)]
@@ -44,6 +54,10 @@ pub struct BlobFetcher {
     file_sets: BTreeMap<FileSetId, FileSetState>,
     /// The file sets of each unfinished attempt.
     attempt_sets: BTreeMap<AttemptId, Vec<FileSetId>>,
+    /// The pins of each attempt that is not staged yet.
+    pins: BTreeMap<AttemptId, BTreeMap<FileSetId, Arc<BlobPin>>>,
+    /// The attempts whose downloads have not started, each with the time of its arrival.
+    postponed_attempts: VecDeque<(AttemptId, Instant)>,
     /// The attempts that are waiting for downloads.
     waiting_attempts: BTreeSet<AttemptId>,
     /// The blobs that each incomplete file set is waiting for.
@@ -67,6 +81,8 @@ struct FileSetState {
     validation_error: Option<String>,
     /// Whether the set holds references to its blobs.
     is_ref_counted: bool,
+    /// The pin of the blobs, while any attempt holds it.
+    pin: Weak<BlobPin>,
     /// When the stores were last checked for the blobs.
     checked_at: Option<Instant>,
     /// Number of stores at that check.
@@ -79,6 +95,16 @@ impl BlobFetcher {
     pub fn new(host_name: String, candidate_dirs: Vec<PathBuf>, max_store_bytes: u64) -> Self {
         let downloader = BlobDownloader::new(candidate_dirs, max_store_bytes, MAX_BLOB_CHUNK_BYTES);
         Self { host_name, downloader, ..Self::default() }
+    }
+
+    /// Makes downloads evict the host's caches if the disk is full.
+    pub(super) fn set_evictor(&mut self, evictor: Arc<CacheEvictor>) {
+        self.downloader.set_reclaimer(DownloadReclaimer::new(evictor));
+    }
+
+    /// Returns true if [`FetchCommand::Idle`] may have an effect.
+    pub(super) fn has_pending_work(&self) -> bool {
+        self.remaining_bytes() > 0 || !self.postponed_attempts.is_empty()
     }
 
     /// Returns the number of bytes that the unfinished downloads still lack.
@@ -99,11 +125,25 @@ impl BlobFetcher {
                 self.downloader.retain(list.blob);
                 self.file_sets.entry(set).or_default().unread_list = Some(list);
             }
-            FetchCommand::Stage { attempt, sets } => self.stage(attempt, sets),
+            FetchCommand::Stage { attempt, sets } => {
+                for set_id in &sets {
+                    self.pin_set(*set_id, attempt);
+                }
+                self.attempt_sets.insert(attempt, sets);
+                self.postponed_attempts.push_back((attempt, Instant::now()));
+                self.stage_postponed();
+            }
             FetchCommand::ChunkData { stream_id, data } => self.downloader.on_data(stream_id, &data),
             FetchCommand::ChunkFinished { stream_id, failure } => self.downloader.on_reply_finished(stream_id, failure),
-            FetchCommand::Release { attempt } => self.release(attempt),
+            FetchCommand::Release { attempt } => {
+                self.release(attempt);
+                self.stage_postponed();
+            }
             FetchCommand::Delete(path) => cache::force_remove(&path),
+            FetchCommand::Idle => {
+                self.downloader.release_partial_files();
+                self.stage_postponed();
+            }
         }
         loop {
             let mut has_finished_download = false;
@@ -122,12 +162,48 @@ impl BlobFetcher {
         }
     }
 
+    /// Pins the blobs of a file set, or the blob that lists them, for an attempt.
+    fn pin_set(&mut self, set_id: FileSetId, attempt: AttemptId) {
+        let Some(set) = self.file_sets.get_mut(&set_id) else { return };
+        let pin = set.pin.upgrade().unwrap_or_else(|| {
+            // Without a pin, blobs may have been evicted since the last check.
+            set.checked_at = None;
+            let list_blob = set.unread_list.as_ref().map(|list| list.blob);
+            Arc::new(self.downloader.pin(set.blobs.keys().copied().chain(list_blob)))
+        });
+        set.pin = Arc::downgrade(&pin);
+        self.pins.entry(attempt).or_default().insert(set_id, pin);
+    }
+
+    /// Stages the postponed attempts in order, up to one that must still wait.
+    fn stage_postponed(&mut self) {
+        while let Some(&(attempt, arrived_at)) = self.postponed_attempts.front() {
+            if self.must_wait_for_space(attempt) && arrived_at.elapsed() < MAX_POSTPONEMENT {
+                return;
+            }
+            self.postponed_attempts.pop_front();
+            self.stage(attempt);
+        }
+    }
+
+    /// Returns true if an attempt's own inputs would take space that tasks may need, while an earlier attempt has yet
+    /// to copy its own.
+    fn must_wait_for_space(&self, attempt: AttemptId) -> bool {
+        let Some(set) = self.file_sets.get(&FileSetId::Attempt(attempt)) else { return false };
+        let input_bytes: u64 = set.blobs.values().map(|(size_bytes, _)| size_bytes).sum();
+        let awaits_copy = |(set_id, set): (&FileSetId, &FileSetState)| {
+            matches!(set_id, FileSetId::Attempt(_)) && set.is_ref_counted && set.pin.strong_count() > 0
+        };
+        let lacks_room = |dir: &PathBuf| !has_room_to_cache(dir, self.remaining_bytes() + input_bytes);
+        input_bytes >= MIN_POSTPONED_BYTES
+            && self.downloader.store_dirs().last().is_some_and(lacks_room)
+            && self.file_sets.iter().any(awaits_copy)
+    }
+
     /// Starts downloading the missing blobs of an attempt. Reports the result immediately if there is nothing to wait
     /// for.
-    fn stage(&mut self, attempt: AttemptId, set_ids: Vec<FileSetId>) {
-        let result = set_ids.iter().try_for_each(|set_id| self.prepare_set(*set_id));
-        self.attempt_sets.insert(attempt, set_ids);
-        match result {
+    fn stage(&mut self, attempt: AttemptId) {
+        match self.attempt_sets[&attempt].clone().into_iter().try_for_each(|set_id| self.prepare_set(set_id)) {
             Ok(()) => self.report_staged_or_wait(attempt),
             Err(outcome) => self.fail_attempt(attempt, outcome),
         }
@@ -154,6 +230,12 @@ impl BlobFetcher {
         open_blob(&self.downloader.store_dirs(), blob)?.read_to_end(&mut encoded)?;
         set.extend(codec::decode_large(&encoded).map_err(io::Error::other)?);
         set.unread_list = None;
+        // Replace the pins of the list with a pin of its blobs.
+        let pin = Arc::new(self.downloader.pin(set.blobs.keys().copied()));
+        set.pin = Arc::downgrade(&pin);
+        for attempt_pin in self.pins.values_mut().filter_map(|pins| pins.get_mut(&set_id)) {
+            *attempt_pin = Arc::clone(&pin);
+        }
         self.missing_blobs.remove(&set_id);
         self.downloader.release(blob);
         Ok(())
@@ -213,10 +295,15 @@ impl BlobFetcher {
         }
         self.waiting_attempts.remove(&attempt);
         let mut staged = StagedInputs { store_dirs: self.downloader.store_dirs(), ..StagedInputs::default() };
+        let mut pins = self.pins.remove(&attempt).unwrap_or_default();
         for (set_id, set) in set_ids.iter().filter_map(|set_id| Some((set_id, self.file_sets.get(set_id)?))) {
             match set_id {
-                FileSetId::Job(_) => staged.shared_inputs = Some(Arc::clone(&set.entries)),
+                FileSetId::Job(_) => {
+                    staged.shared_inputs = Some(Arc::clone(&set.entries));
+                    staged.shared_pin = pins.remove(set_id);
+                }
                 FileSetId::Attempt(_) => {
+                    staged.task_pin = pins.remove(set_id);
                     for entry in set.entries.iter() {
                         // Entries with reserved paths are not files to create in the task directory.
                         match (&entry.path[..], &entry.kind) {
@@ -265,7 +352,7 @@ impl BlobFetcher {
             // A store is replaced after an error, for example because the user has deleted it with the set's other blobs.
             let store_count = self.downloader.store_dirs().len();
             let result = match self.file_sets.get_mut(&set_id) {
-                Some(set) if set.unread_list.is_some() || set.checked_store_count != store_count => {
+                Some(set) if set.checked_at.is_none() || set.checked_store_count != store_count => {
                     set.checked_at = None;
                     self.prepare_set(set_id)
                 }
@@ -307,6 +394,8 @@ impl BlobFetcher {
     /// Forgets a finished attempt, and abandons the downloads that only this attempt needed.
     fn release(&mut self, attempt: AttemptId) {
         self.attempt_sets.remove(&attempt);
+        self.pins.remove(&attempt);
+        self.postponed_attempts.retain(|(postponed, _)| *postponed != attempt);
         self.waiting_attempts.remove(&attempt);
         self.missing_blobs.remove(&FileSetId::Attempt(attempt));
         let Some(set) = self.file_sets.remove(&FileSetId::Attempt(attempt)) else { return };

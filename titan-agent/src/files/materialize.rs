@@ -16,6 +16,7 @@ use std::time::SystemTime;
 
 use titan_blobs::store;
 use titan_fs::{as_path, cache};
+use titan_platform::errors::is_disk_full;
 use titan_platform::fs::copy;
 use titan_platform::timestamps;
 use titan_proto::files::{BlobId, ContentSource, FileEntry, FileEntryKind, is_safe_symlink, parent_dirs};
@@ -39,7 +40,7 @@ impl MaterializeError {
     }
 
     pub(crate) fn is_disk_full(&self) -> bool {
-        matches!(self, Self::Io { error, .. } if matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded))
+        matches!(self, Self::Io { error, .. } if is_disk_full(error))
     }
 
     pub(crate) fn into_outcome(self, host_name: &str) -> AttemptOutcome {

@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use titan_blobs::partial::TempBlobFile;
+use titan_blobs::pins::BlobPin;
 use titan_proto::files::{BlobRequest, FileEntry, FileListBlob, FileSetId};
 use titan_proto::id::AttemptId;
 use titan_proto::message::AttemptOutcome;
@@ -26,6 +27,10 @@ pub struct StagedInputs {
     pub store_dirs: Vec<PathBuf>,
     /// Keeps the files of single-use blobs in `stdin_segments` from being deleted.
     pub(crate) single_use_files: Vec<Arc<TempBlobFile>>,
+    /// Protects the blobs of `shared_inputs` from eviction.
+    pub(crate) shared_pin: Option<Arc<BlobPin>>,
+    /// Protects the other blobs.
+    pub(crate) task_pin: Option<Arc<BlobPin>>,
 }
 
 /// A command from the agent's event loop to the fetch thread.
@@ -46,6 +51,8 @@ pub enum FetchCommand {
     Release { attempt: AttemptId },
     /// Deletes a directory tree, so that the event loop does not block on the deletion.
     Delete(PathBuf),
+    /// Reports that no other command has arrived for a while.
+    Idle,
 }
 
 /// An event from the fetch thread to the agent's event loop.

@@ -14,13 +14,16 @@
 //! - `output_cache` adds the outputs that other tasks will read to the blob store.
 //! - `retained` stores the files that tasks wrote but the manager did not download.
 //! - `build_caches` sends the changes in directories such as `target/` to the manager, for use by dependent tasks.
+//! - [`eviction`] frees disk space at the expense of the `caches`.
 //! - `walk` lists a directory tree.
 //!
 //! [`titan_blobs`] stores the downloaded blobs, and serializes directory trees.
 
 pub(crate) mod build_caches;
+mod caches;
 pub(crate) mod changes;
 pub(crate) mod collect;
+pub mod eviction;
 mod fetch;
 pub(crate) mod materialize;
 mod messages;
@@ -34,15 +37,20 @@ mod walk;
 pub(crate) mod workspace;
 
 use std::path::PathBuf;
-use std::sync::mpsc::{self, Sender};
+use std::sync::mpsc::{self, RecvTimeoutError, Sender};
 use std::sync::{Arc, Mutex};
 use std::thread;
+use std::time::Duration;
 
 use titan_platform::sync::lock;
 use titan_proto::message::TransferSample;
 
+use eviction::CacheEvictor;
 pub use fetch::BlobFetcher;
 pub use messages::{FetchCommand, FetchEvent, StagedInputs};
+
+/// The time without a command after which the fetch thread handles [`FetchCommand::Idle`].
+const IDLE_DELAY: Duration = Duration::from_millis(100);
 
 /// The progress of the fetch thread's downloads.
 #[derive(Debug, Default)]
@@ -70,6 +78,7 @@ pub(crate) fn spawn_fetch_thread(
     host_name: String,
     max_cache_bytes: u64,
     scratch_dirs: Vec<PathBuf>,
+    evictor: Arc<CacheEvictor>,
     progress: Arc<FetchProgress>,
     on_events: impl Fn(Vec<FetchEvent>) + Send + 'static,
 ) -> std::io::Result<Sender<FetchCommand>> {
@@ -77,7 +86,14 @@ pub(crate) fn spawn_fetch_thread(
     thread::Builder::new().name("files".to_owned()).spawn(move || {
         let mut fetcher =
             BlobFetcher::new(host_name, titan_blobs::store::candidate_dirs(scratch_dirs), max_cache_bytes);
-        for command in receiver {
+        fetcher.set_evictor(evictor);
+        loop {
+            let timeout = if fetcher.has_pending_work() { IDLE_DELAY } else { Duration::MAX };
+            let command = match receiver.recv_timeout(timeout) {
+                Ok(command) => command,
+                Err(RecvTimeoutError::Timeout) => FetchCommand::Idle,
+                Err(RecvTimeoutError::Disconnected) => return,
+            };
             let written_bytes = fetcher.written_bytes();
             let events = fetcher.handle(command);
             progress.update(fetcher.written_bytes() - written_bytes, fetcher.remaining_bytes());

@@ -12,6 +12,8 @@ use titan_blobs::store::{self, BlobStore};
 use titan_platform::sync::lock;
 use titan_proto::files::BlobId;
 
+use super::eviction::has_room_to_cache;
+
 const MAX_BUFFER_BYTES: u64 = 256 << 10;
 
 /// Adds files to the blob store next to the agent's executable.
@@ -27,7 +29,8 @@ impl OutputCache {
         Self { max_store_bytes, store: OnceLock::new() }
     }
 
-    /// Adds the content of a regular file, unless it would displace most of the store.
+    /// Adds the content of a regular file, unless it would displace most of the store, or take space that tasks may
+    /// need.
     pub(crate) fn insert(&self, path: &Path) -> io::Result<()> {
         let metadata = path.symlink_metadata()?;
         if !metadata.is_file() || !(1..=self.max_store_bytes / 2).contains(&metadata.len()) {
@@ -38,6 +41,10 @@ impl OutputCache {
             BlobStore::open(dir, self.max_store_bytes).ok().map(Mutex::new)
         };
         let Some(store) = self.store.get_or_init(open_store) else { return Ok(()) };
+        let store_dir = lock(store).dir.clone();
+        if !has_room_to_cache(&store_dir, metadata.len()) {
+            return Ok(());
+        }
         let file = File::open(path)?;
         copy_if_missing(store, &file, store::hash_file(&file)?, metadata.len())
     }

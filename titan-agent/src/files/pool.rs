@@ -4,11 +4,11 @@
 //! The pool decides whether an attempt takes an idle workspace, copies its inputs into a new one, or waits for a
 //! workspace or for disk space.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use titan_fs::cache;
+use titan_fs::cache::{self, CacheEntry};
 use titan_platform::sync::lock;
 use titan_proto::command::ProjectId;
 use titan_proto::files::{FileEntry, FileEntryKind};
@@ -150,6 +150,29 @@ impl WorkspacePool {
     pub(crate) fn acquire_without_waiting(self: &Arc<Self>) -> WorkspacePermit {
         lock(&self.state).add_permit();
         WorkspacePermit { pool: Arc::clone(self), copying_bytes: 0, is_expensive_copy: false }
+    }
+
+    /// Returns the directory that holds the idle workspaces, if there are any.
+    pub(super) fn idle_dir(&self) -> Option<PathBuf> {
+        Some(lock(&self.state).idle.first()?.1.path.parent()?.to_owned())
+    }
+
+    /// Lists the idle workspaces, least recently used first.
+    pub(super) fn list_idle(&self) -> Vec<CacheEntry> {
+        let to_entry = |(_, workspace): &(_, TaskWorkspace)| CacheEntry {
+            path: workspace.path.clone(),
+            size_bytes: total_bytes(&workspace.shared_inputs),
+            idle_time: Duration::ZERO,
+        };
+        lock(&self.state).idle.iter().map(to_entry).collect()
+    }
+
+    /// Deletes a workspace, unless an attempt has taken it.
+    pub(super) fn remove_idle(&self, path: &Path) {
+        let removed = lock(&self.state).idle.extract_if(.., |(_, workspace)| workspace.path == path).next();
+        if removed.is_some() {
+            cache::force_remove(path);
+        }
     }
 
     /// Empties the pool, and returns the idle workspaces that are copies of a user's project.

@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use titan_fs::cache;
+use titan_fs::cache::{self, CacheEntry};
 use titan_platform::machine;
 use titan_proto::codec;
 use titan_proto::command::ProjectId;
@@ -23,7 +23,7 @@ use super::workspace::TaskWorkspace;
 
 /// The subdirectory of the host's cache directory that holds the workspaces. Each entry is a directory named
 /// `<project ID>-<size in bytes>-<random suffix>` that contains [`FILES_DIR`] and [`MANIFEST_FILE`].
-const CACHE_SUBDIR: &str = "projects";
+pub(super) const CACHE_SUBDIR: &str = "projects";
 const FILES_DIR: &str = "files";
 const MANIFEST_FILE: &str = "manifest";
 const MAX_AGE: Duration = Duration::from_hours(7 * 24);
@@ -51,20 +51,32 @@ pub(crate) fn store_all(workspaces: Vec<(ProjectId, TaskWorkspace)>, max_bytes: 
             cache::force_remove(&projects_dir.join(name));
         }
     }
-    let with_age = |entry_dir: PathBuf| Some((cache::age(&fs::metadata(&entry_dir).ok()?), entry_dir));
-    let mut entries: Vec<(Duration, PathBuf)> = cache::dir_entries(&projects_dir).filter_map(with_age).collect();
-    entries.sort();
+    let mut entries = list(&projects_dir);
+    entries.sort_by_key(|entry| entry.idle_time);
     let mut cached_bytes = 0_u64;
-    for (age, entry_dir) in entries {
-        let size_bytes =
-            file_name(&entry_dir).split('-').nth(1).and_then(|size_bytes| size_bytes.parse().ok()).unwrap_or(u64::MAX);
+    for CacheEntry { path, size_bytes, idle_time: age } in entries {
         match cached_bytes.checked_add(size_bytes).filter(|new_total| *new_total <= max_bytes && age <= MAX_AGE) {
             Some(new_total) => cached_bytes = new_total,
-            None => cache::force_remove(&entry_dir),
+            None => remove(&path),
         }
     }
     // This succeeds only if the directory is empty.
     let _ = fs::remove_dir(projects_dir);
+}
+
+/// Lists the entries in `projects_dir`.
+pub(super) fn list(projects_dir: &Path) -> Vec<CacheEntry> {
+    let to_entry = |path: PathBuf| {
+        let size_bytes = file_name(&path).split('-').nth(1).and_then(|size| size.parse().ok()).unwrap_or(u64::MAX);
+        Some(CacheEntry { idle_time: cache::age(&fs::metadata(&path).ok()?), size_bytes, path })
+    };
+    cache::dir_entries(projects_dir).filter_map(to_entry).collect()
+}
+
+pub(super) fn remove(entry_dir: &Path) {
+    // The manifest goes first, so that an agent that claims the half-deleted workspace does not use it.
+    cache::force_remove(&entry_dir.join(MANIFEST_FILE));
+    cache::force_remove(entry_dir);
 }
 
 fn store(workspace: &TaskWorkspace, entry_dir: &Path) -> io::Result<()> {

@@ -8,7 +8,7 @@ use std::fs::{self, DirBuilder, File, Permissions};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{DirBuilderExt, PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
-use std::sync::Mutex;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use std::{fmt, io};
 
@@ -20,6 +20,7 @@ use titan_proto::id::{AttemptId, TaskId};
 use titan_proto::message::RetainedFiles;
 
 use super::changes::{ChangeRole, FileChange};
+use super::eviction::CacheEvictor;
 use super::materialize;
 use super::walk::walk;
 
@@ -38,6 +39,7 @@ pub(crate) struct RetainedFileStore {
     pub(crate) batch_key: u64,
     /// The disk usage of all retained files, measured on first use.
     usage: Mutex<Option<RetainedUsage>>,
+    evictor: Arc<CacheEvictor>,
 }
 
 #[derive(Debug)]
@@ -101,14 +103,37 @@ pub(crate) fn remove_expired() {
 }
 
 impl RetainedFileStore {
-    pub(crate) fn new(batch_key: u64) -> Self {
-        Self { batch_key, usage: Mutex::default() }
+    pub(crate) fn new(batch_key: u64, evictor: Arc<CacheEvictor>) -> Self {
+        Self { batch_key, usage: Mutex::default(), evictor }
     }
 
     /// Creates the directory in which the agent of this name stores its results.
     pub(crate) fn create_results_dir(&self, rendezvous_name: &str) -> io::Result<PathBuf> {
         let dir = self.with_usage(|usage| Ok(usage.batch_dir.join(results_dir_name(rendezvous_name))))?;
-        fs::create_dir_all(&dir).map(|()| dir)
+        self.evictor.retry_if_full(&dir, || fs::create_dir_all(&dir)).map(|()| dir)
+    }
+
+    /// Moves these output files of an attempt from `sent_dir` to its retained files, unless they are already there.
+    /// Returns their new paths.
+    pub(crate) fn retain_outputs(
+        &self,
+        attempt_key: AttemptKey,
+        sent_dir: Option<&Path>,
+        rel_paths: &[Vec<u8>],
+    ) -> io::Result<Vec<PathBuf>> {
+        let attempt_dir = self.with_usage(|usage| Ok(usage.batch_dir.join(attempt_key.to_string())))?;
+        let paths: Vec<PathBuf> = rel_paths.iter().map(|rel_path| attempt_dir.join(as_path(rel_path))).collect();
+        for (rel_path, path) in rel_paths.iter().zip(&paths) {
+            if !path.exists() {
+                let sent_dir = sent_dir.ok_or(io::ErrorKind::NotFound)?;
+                let source = sent_dir.join(as_path(rel_path));
+                self.reserve(source.metadata()?.len())?;
+                move_files(sent_dir, &attempt_dir, [&rel_path[..]].into_iter(), &self.evictor)?;
+                // The source remains if it was copied, and would be copied again with the attempt's other files.
+                cache::force_remove(&source);
+            }
+        }
+        Ok(paths)
     }
 
     /// Reserves space for the batch, within [`MAX_RETAINED_BYTES`].
@@ -120,7 +145,8 @@ impl RetainedFileStore {
         match &mut *lock(&self.usage) {
             Some(usage) => action(usage),
             unmeasured_usage => {
-                let retained_dir = cache::create_subdirectory(CACHE_SUBDIR)?;
+                let retained_dir =
+                    self.evictor.retry_if_full(&cache::preferred_dir(), || cache::create_subdirectory(CACHE_SUBDIR))?;
                 action(unmeasured_usage.insert(RetainedUsage::measure(
                     retained_dir,
                     self.batch_key,
@@ -165,7 +191,12 @@ impl RetainedFileStore {
         let largest_file =
             files.iter().rev().max_by_key(|change| (change.role == ChangeRole::Output, change.size_bytes));
         let Some(largest_file) = largest_file else { return Ok(None) };
-        move_files(task_dir, &batch_dir.join(attempt_key.to_string()), files.iter().map(|change| &change.path[..]))?;
+        move_files(
+            task_dir,
+            &batch_dir.join(attempt_key.to_string()),
+            files.iter().map(|change| &change.path[..]),
+            &self.evictor,
+        )?;
         Ok(Some(RetainedFiles {
             task: attempt_key.task,
             attempt: attempt_key.attempt,
@@ -232,15 +263,17 @@ pub(crate) fn move_files<'p>(
     source_root: &Path,
     dest_root: &Path,
     rel_paths: impl Iterator<Item = &'p [u8]>,
+    evictor: &CacheEvictor,
 ) -> io::Result<()> {
     let mut last_parent = None;
     let mut result = Ok(());
     for rel_path in rel_paths {
         let parent = parent_dirs(rel_path).next_back().unwrap_or_default();
         if last_parent.replace(parent) != Some(parent) {
-            result = result.and(create_parents(source_root, dest_root, rel_path));
+            result = result.and(evictor.retry_if_full(dest_root, || create_parents(source_root, dest_root, rel_path)));
         }
-        result = result.and(move_file(source_root, &dest_root.join(as_path(rel_path)), rel_path));
+        let dest = dest_root.join(as_path(rel_path));
+        result = result.and(evictor.retry_if_full(dest_root, || move_file(source_root, &dest, rel_path)));
     }
     result
 }

@@ -10,6 +10,7 @@ use titan_platform::fd_limit;
 use titan_platform::sync::lock;
 use titan_proto::message::{MAX_REASON_CHARS, SessionConfig, ToManager};
 
+use super::disk_space::DiskSpaceGuard;
 use super::resources::ResourceAllocator;
 use super::service::endpoints::EndpointRegistry;
 use crate::attempt_events::{AttemptEvent, AttemptReporter};
@@ -47,6 +48,7 @@ pub(crate) struct HostContext {
     /// Stores the files that tasks wrote but the manager did not download.
     pub(crate) retained_store: RetainedFileStore,
     pub(super) output_cache: OutputCache,
+    pub(super) disk_space: DiskSpaceGuard,
     /// Total size of the build caches, such as `target/`, that the agent has sent to the manager for use by dependent
     /// tasks.
     pub(super) sent_build_cache_bytes: AtomicU64,
@@ -86,12 +88,13 @@ impl HostContext {
         Self {
             batch_id,
             name: host,
+            workspace_pool: Arc::clone(&scratch.evictor.workspace_pool),
+            retained_store: RetainedFileStore::new(retention_key, Arc::clone(&scratch.evictor)),
             scratch,
             resources: Arc::default(),
             services,
             open_file_limit,
-            workspace_pool: Arc::default(),
-            retained_store: RetainedFileStore::new(retention_key),
+            disk_space: DiskSpaceGuard::default(),
             output_cache: OutputCache::new(max_host_cache_bytes),
             sent_build_cache_bytes: AtomicU64::new(0),
             max_host_cache_bytes,

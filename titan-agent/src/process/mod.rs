@@ -11,6 +11,7 @@
 //! - [`environment`]: environment variables of tasks and setup scripts; [`service`]: service replicas and endpoints.
 //! - [`oom`]: detects OOM kills; [`resources`]: allocates cores, GPUs, custom resources and cgroups.
 //! - [`spill`]: buffers output on disk; [`output_sink`]: forwards output to the manager, with backpressure.
+//! - [`disk_space`]: keeps the host's caches from taking the space that a command needs.
 //! - [`host_context`]: state shared by all attempts; [`attempt`]: state of a single attempt.
 //! - [`command`]: builds the program to run; [`spawn`]: spawns it; [`stdin_chunk`]: feeds its stdin.
 //! - [`setup`]: runs a job's setup script; [`health_check`]: readiness and liveness checks for replicas.
@@ -22,6 +23,7 @@
 mod attempt;
 mod checkpoint;
 mod command;
+mod disk_space;
 mod environment;
 mod health_check;
 mod host_context;

@@ -40,6 +40,8 @@ pub(super) enum TerminationReason {
     MemoryLimitExceeded { used_bytes: u64 },
     /// The OOM killer killed the task because the host ran out of memory.
     HostOutOfMemory,
+    /// The task failed on a full disk, and caches have been evicted since it started.
+    CacheEvicted,
     /// Output that was buffered on disk could not be read back.
     OutputLost,
     /// The task's stdin was incomplete, or a declared output could not be collected.
@@ -89,6 +91,9 @@ pub(super) fn determine_outcome(
             "killed by the OOM killer: {} ran out of memory (reserve it with --memory, or 'memory' in a batch file)",
             attempt.host.name
         )),
+        Some(TerminationReason::CacheEvicted) => {
+            AttemptOutcome::Failed { reason: String::new(), cause: FailureCause::CacheEvicted, result: None }
+        }
         Some(TerminationReason::OutputLost) => AttemptOutcome::host_degraded(format!(
             "the task's stdout or stderr was lost because of a disk error on {}",
             attempt.host.name

@@ -4,22 +4,29 @@
 //! The files are packed as archive entries. A *removal* entry describes the original version of an input that the task
 //! modified or deleted.
 
+use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::atomic::Ordering;
 
 use titan_blobs::archive;
 use titan_fs::as_path;
+use titan_proto::capture::CaptureChannel;
 use titan_proto::files::{
     CACHE_REQUEST_PATH, ContentSource, FileEntry, FileEntryKind, OutputPattern, is_in_git_dir, parent_dirs,
 };
 
 use super::attempt::CommandAttempt;
 use super::task_dir::TaskDirectory;
+use crate::attempt_events::AttemptEvent;
 use crate::files::build_caches::{self, BuildCacheChanges};
-use crate::files::changes::{ChangeRole, is_disposable};
+use crate::files::changes::{ChangeRole, FileChange, is_disposable};
 use crate::files::collect::{self, OutputError, OutputPaths};
 use crate::files::workspace::TaskWorkspace;
+use crate::results::OutputFileExtent;
+
+/// If the agent has to store a result, it copies smaller files instead of referring to them.
+const MIN_REFERENCED_BYTES: u64 = 4 << 10;
 
 /// The reason that a task's outputs were not sent.
 pub(super) enum SendOutputsError {
@@ -63,7 +70,20 @@ pub(super) fn send(
     let mut restricted_parents = find_restricted_parents(attempt, workspace, output_paths.iter());
     let mut was_stopped = false;
     let mut sent_paths = BTreeSet::new();
+    // The file that is being packed, until its content starts.
+    let next_file: Cell<Option<&FileChange>> = Cell::new(None);
     let mut write_record = |channel, bytes: &[u8]| {
+        if channel == CaptureChannel::Content
+            && let Some(change) = next_file.take()
+        {
+            let extent = OutputFileExtent {
+                offset: attempt.sink.length_and_crc().0,
+                path: change.path.clone(),
+                size_bytes: change.size_bytes,
+                record_bytes: archive::CONTENT_RECORD_BYTES as u32,
+            };
+            attempt.reporter.report(AttemptEvent::OutputFile(extent), true);
+        }
         attempt.sink.write_record_blocking(channel, bytes, &is_stop_requested).inspect_err(|_| was_stopped = true)
     };
     let is_output = |relative_path: &[u8]| match sends_all_changes {
@@ -112,7 +132,9 @@ pub(super) fn send(
                 let original_input = workspace
                     .find_input(relative_path)
                     .filter(|_| is_new_or_modified || !workspace.is_implied_dir(relative_path));
+                next_file.set(change.filter(|change| change.size_bytes >= MIN_REFERENCED_BYTES));
                 archive::pack_entry(&workspace.path, relative_path, content, original_input, &mut write_record)?;
+                next_file.set(None);
                 sent_paths.insert(change.map_or(relative_path, |change| &change.path).clone());
             }
         }

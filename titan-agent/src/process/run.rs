@@ -18,11 +18,12 @@ use titan_platform::cgroup::TaskCgroup;
 use titan_platform::spawn::{ExitInfo, ProgramSpec, SpawnedProcess};
 use titan_proto::capture::CaptureChannel;
 use titan_proto::command::PROJECT_DIR_ENV;
-use titan_proto::message::{AttemptOutcome, ToManager};
+use titan_proto::message::{AttemptOutcome, FailureCause, ToManager};
 use titan_proto::service::ServiceConfig;
 
 use super::attempt::CommandAttempt;
 use super::checkpoint::CheckpointThread;
+use super::disk_space::DiskSpaceWatch;
 use super::health_check::HealthCheckThread;
 use super::outcome::{CommandRunSummary, TerminationReason, determine_outcome, shares_agents_signal, was_killed_by};
 use super::output_files::{self, SendOutputsError};
@@ -97,7 +98,15 @@ fn run_with_stop_pipe(attempt: &mut CommandAttempt, stop_pipe: &PipeReader) -> i
         // so retain them only if the service declares outputs and none were sent.
         let should_retain_files =
             attempt.replica.is_none() || (!attempt.command.outputs.is_empty() && task_dir.sent_paths.is_empty());
-        task_dir.release(attempt, was_spawned && should_retain_files);
+        // The next attempt needs the space that this one has filled.
+        let lacked_space = matches!(
+            result,
+            Ok(AttemptCompletion::CommandFinished {
+                outcome: AttemptOutcome::Failed { cause: FailureCause::CacheEvicted, .. },
+                ..
+            })
+        );
+        task_dir.release(attempt, was_spawned && should_retain_files && !lacked_space);
     }
     result
 }
@@ -116,6 +125,7 @@ struct RunningCommand {
     requested_termination: Option<TerminationReason>,
     checkpoint_thread: Option<CheckpointThread>,
     stdin_writer: Option<ChunkWriter>,
+    disk_space: DiskSpaceWatch,
     _resources: resources::ResourceGrant,
     _health_checks: Option<HealthCheckThread>,
 }
@@ -124,7 +134,7 @@ struct RunningCommand {
 ///
 /// The directory is returned through `task_dir`, so that the caller can release it even if spawning fails.
 fn start_command(
-    attempt: &CommandAttempt,
+    attempt: &mut CommandAttempt,
     stop_pipe: &PipeReader,
     task_dir: &mut Option<TaskDirectory>,
 ) -> Result<RunningCommand, CommandStartError> {
@@ -137,6 +147,9 @@ fn start_command(
         environment.set("PWD", path);
         working_dir = Some(path.to_owned());
     }
+    let host = &attempt.host;
+    let disk_space = host.disk_space.prepare_start(&host.scratch.evictor, attempt.task, &mut attempt.inputs);
+    let attempt = &*attempt;
     if attempt.job.spec.venv.is_some() {
         environment.set(
             PROJECT_DIR_ENV,
@@ -188,6 +201,7 @@ fn start_command(
         requested_termination,
         checkpoint_thread,
         stdin_writer,
+        disk_space,
         _resources: resources,
         _health_checks: health_checks,
     })
@@ -286,6 +300,19 @@ impl RunningCommand {
                 Err(SendOutputsError::Stopped) => termination = Some(TerminationReason::Cancelled),
             }
         }
+        let has_failed_by_itself = match &termination {
+            None => !has_succeeded,
+            Some(termination) => matches!(termination, TerminationReason::IoFailed { .. }),
+        };
+        let host = &attempt.host;
+        if has_failed_by_itself
+            && attempt.replica.is_none()
+            && host.disk_space.grant_rerun(&host.scratch.evictor, attempt.task, &self.disk_space)
+        {
+            attempt
+                .warn("a task failed on a full disk, so Titan cleared its caches and runs the task again".to_owned());
+            termination = Some(TerminationReason::CacheEvicted);
+        }
         // An attempt that is already cancelled does not wait for its stdout and stderr to be flushed.
         let was_capture_interrupted = !are_pipes_drained
             || (termination != Some(TerminationReason::Cancelled)
@@ -359,6 +386,7 @@ impl RunningCommand {
         deadline: Option<Instant>,
     ) -> bool {
         let time_left = deadline.map_or(Duration::MAX, |deadline| deadline.saturating_duration_since(Instant::now()));
+        let time_left = time_left.min(attempt.host.scratch.evictor.poll());
         // Wait for capacity in the output buffer separately, because there is no file descriptor to poll for it.
         let has_capacity = attempt.sink.poll_capacity(time_left.min(POLL_INTERVAL));
         let timeout = match has_capacity {
@@ -446,6 +474,9 @@ impl RunningCommand {
         let buffer = &mut buffer[..max_bytes.min(MAX_CHUNK_BYTES)];
         let read_result = retry_on_intr(|| {
             let (chunk, _) = read(&*pipe, &mut *buffer)?;
+            if CHANNELS[pipe_index] == CaptureChannel::Stderr {
+                self.disk_space.on_stderr(chunk);
+            }
             if !chunk.is_empty() && !attempt.try_log_replica_output(chunk) {
                 attempt.sink.write_record(CHANNELS[pipe_index], chunk);
             }

@@ -25,6 +25,7 @@ use super::spawn::CommandStartError;
 use super::stop::is_stop_requested;
 use super::tree::TaskProcessTree;
 use crate::files::materialize::MaterializeError;
+use crate::files::pool::total_bytes;
 use crate::files::workspace::TaskWorkspace;
 use crate::poll::wait_readable;
 use crate::venv;
@@ -75,6 +76,7 @@ fn wait_for_exit(
     loop {
         let stop_fd = abort_outcome.is_none().then(|| stop_pipe.as_fd());
         let timeout = kill_at.unwrap_or(started + SETUP_TIMEOUT).saturating_duration_since(Instant::now());
+        let timeout = timeout.min(attempt.host.scratch.evictor.poll());
         let [has_exited, has_stop_request] = wait_readable([Some(process.exit_fd.as_fd()), stop_fd], timeout);
         if has_exited {
             return abort_outcome;
@@ -111,6 +113,7 @@ fn run_script(
         true => CommandStartError::ResourceShortage(error),
         false => AttemptOutcome::setup_failed(format!("cannot run setup on {}: {error}", attempt.host.name)).into(),
     };
+    attempt.host.scratch.evictor.keep_headroom(0);
     let scratch_dir = attempt.host.scratch.ensure_primary_dir().map_err(to_start_error)?;
     // Pass the script in a file, because it may contain secrets and command lines are visible to all users on the host.
     let [script_path, env_dump_path, stderr_path] = ["setup", "environment", "setup-log"]
@@ -180,13 +183,15 @@ fn copy_inputs(attempt: &CommandAttempt) -> Result<PathBuf, AttemptOutcome> {
         parent.and_then(|parent| TaskWorkspace::create(parent.join(format!("setup-files-{}", attempt.id))));
     // The error concerns the directory itself, so its relative path is empty.
     let mut workspace = create_result.map_err(|error| MaterializeError::io_at(b"")(error).into_outcome(&host.name))?;
-    let copy_result = inputs
-        .shared_inputs
-        .iter()
-        .try_for_each(|shared_inputs| workspace.sync_shared_inputs(shared_inputs, &inputs.store_dirs));
-    copy_result
-        .inspect_err(|_| cache::force_remove(&workspace.path))
-        .map_err(|error| error.into_outcome(&host.name))?;
+    let Some(shared_inputs) = &inputs.shared_inputs else { return Ok(workspace.path) };
+    let evictor = &host.scratch.evictor;
+    let mut mark = evictor.mark();
+    while let Err(error) = workspace.sync_shared_inputs(shared_inputs, &inputs.store_dirs) {
+        if !error.is_disk_full() || !evictor.evict_for_write(&workspace.path, total_bytes(shared_inputs), &mut mark) {
+            cache::force_remove(&workspace.path);
+            return Err(error.into_outcome(&host.name));
+        }
+    }
     Ok(workspace.path)
 }
 

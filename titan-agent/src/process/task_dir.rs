@@ -42,7 +42,8 @@ pub(super) struct TaskDirectory {
 }
 
 impl TaskDirectory {
-    /// Prepares a directory with the attempt's inputs. If the disk is full, waits for other attempts to finish.
+    /// Prepares a directory with the attempt's inputs. If the disk is full, evicts caches, and then waits for other
+    /// attempts to finish.
     pub(super) fn prepare(attempt: &CommandAttempt, stop_pipe: &PipeReader) -> Result<Self, AttemptOutcome> {
         let host = &attempt.host;
         let inputs = &attempt.inputs;
@@ -62,8 +63,10 @@ impl TaskDirectory {
         // A service holds its directory until the batch finishes. Keep it out of the pool, so that no task waits for
         // that directory.
         let is_pooled = job.service.is_none() && has_input_files(inputs);
+        let evictor = &host.scratch.evictor;
+        let input_bytes = request.shared_input_bytes + request.task_input_bytes;
         let should_keep_waiting = |lacks_space: bool| {
-            if lacks_space {
+            if lacks_space && !evictor.keep_headroom(input_bytes) {
                 attempt.warn(format!(
                     "{} is nearly full: tasks wait for others to finish",
                     scratch_dir.parent().unwrap_or(scratch_dir).display()
@@ -86,6 +89,9 @@ impl TaskDirectory {
                     .ok_or(AttemptOutcome::Cancelled)?,
                 (false, _) => (None, None),
             };
+            let copy_bytes = if idle_workspace.is_some() { request.task_input_bytes } else { input_bytes };
+            evictor.keep_headroom(copy_bytes);
+            let mut mark = evictor.mark();
             match create_workspace(attempt, scratch_dir, idle_workspace) {
                 Ok(workspace) => {
                     permit.iter_mut().for_each(WorkspacePermit::finish_copying);
@@ -97,12 +103,15 @@ impl TaskDirectory {
                         sent_paths: BTreeSet::new(),
                     });
                 }
-                Err(error)
-                    if error.is_disk_full() && permit.as_ref().is_some_and(WorkspacePermit::has_other_workspaces) =>
-                {
+                Err(error) => {
+                    if error.is_disk_full() && evictor.evict_for_write(scratch_dir, input_bytes, &mut mark) {
+                        continue;
+                    }
+                    if !error.is_disk_full() || !permit.as_ref().is_some_and(WorkspacePermit::has_other_workspaces) {
+                        return Err(error.into_outcome(&host.name));
+                    }
                     request.was_disk_full = true;
                 }
-                Err(error) => return Err(error.into_outcome(&host.name)),
             }
         }
     }
@@ -138,8 +147,8 @@ impl TaskDirectory {
         if sent_changes.iter().any(|change| !change.is_dir) {
             // Preserve the sent outputs: they may be the only copies until the manager acknowledges the outcome.
             let files = sent_changes.iter().filter(|change| !change.is_dir).map(|change| &change.path[..]);
-            let _ =
-                move_files(&task_dir_path, &host.scratch.register_sent_dir(&self.scratch_dir, attempt.key()), files);
+            let sent_dir = host.scratch.register_sent_dir(&self.scratch_dir, attempt.key());
+            let _ = move_files(&task_dir_path, &sent_dir, files, &host.scratch.evictor);
         }
         if should_retain_unsent && let Some(retained_files) = self.retain_files(attempt, unsent_changes) {
             attempt.reporter.report(AttemptEvent::Notice(ToManager::FilesRetained(retained_files)), true);

@@ -5,12 +5,14 @@
 //!
 //! - If a new manager takes over, the data is *held* in memory until that manager adopts the attempt.
 //! - If the agent exits, the data is *stored* in a file. The next agent offers the stored attempts for
-//!   adoption, and *replays* their data from the file.
+//!   adoption, and *replays* their data from the file. `format` describes the file.
 
-mod file;
+mod format;
+mod reader;
 mod slow;
 #[cfg(test)]
 mod tests;
+mod writer;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::path::PathBuf;
@@ -22,10 +24,10 @@ use titan_proto::message::{AttemptOutcome, HeldAttempt, MAX_HELD_ATTEMPTS, ToMan
 use titan_proto::session::Session;
 
 use crate::core::Agent;
-use crate::files::retained::AttemptKey;
-use file::{ResultFile, StoredAttempt, StoredPart};
-pub use file::{ResultFileWriter, ResultLocation};
+pub(crate) use format::OutputFileExtent;
+use reader::{AttemptReader, ResultFile, ResultIndex, StoredAttempt, StoredChunk};
 pub use slow::SlowResults;
+pub use writer::{ResultFileWriter, ResultLocation};
 
 /// Stored data is read only while less than this is waiting for the manager's acknowledgment.
 const MAX_REPLAY_BYTES: u64 = 2 << 20;
@@ -68,7 +70,7 @@ struct Replay {
     attempt: AttemptId,
     /// Number of bytes of the result that the manager already has.
     received_bytes: u64,
-    remaining_parts: VecDeque<StoredPart>,
+    reader: AttemptReader,
 }
 
 /// The data of attempts that the manager has not acknowledged.
@@ -79,6 +81,8 @@ pub struct ResultStreams {
     /// The output of a previous manager's attempts that the current manager has not adopted yet. Each buffer starts
     /// with the bytes that the previous manager did not acknowledge.
     held_output: BTreeMap<AttemptId, Vec<u8>>,
+    /// Where each command's result has the content of its output files.
+    output_files: BTreeMap<AttemptId, Vec<OutputFileExtent>>,
     checkpoints: BTreeMap<AttemptId, CheckpointTail>,
     /// The files of previous agents, each with the number of its attempts that are still in `stored`.
     files: BTreeMap<usize, (ResultFile, usize)>,
@@ -87,13 +91,16 @@ pub struct ResultStreams {
     replays: VecDeque<Replay>,
     /// The stored attempts whose outcomes the current manager has been sent.
     replayed: BTreeSet<AttemptId>,
+    /// The warnings about damaged files that no manager has been sent.
+    warnings: Vec<String>,
 }
 
 impl ResultStreams {
     /// Opens the files that previous agents have stored, and passes their attempts to `agent`.
     pub fn load(paths: impl Iterator<Item = PathBuf>, agent: &mut Agent) -> Self {
         let mut streams = Self::default();
-        for (key, (file, attempts)) in paths.filter_map(ResultFile::open).enumerate() {
+        for (key, (file, ResultIndex { attempts, damage })) in paths.filter_map(ResultFile::open).enumerate() {
+            streams.warnings.extend(damage.as_ref().map(damage_warning));
             streams.files.insert(key, (file, attempts.len()));
             for stored in attempts {
                 agent.restore(stored.finished.clone());
@@ -106,6 +113,16 @@ impl ResultStreams {
     /// Returns true if a previous agent has exited in an orderly way, and no manager has collected its results.
     pub fn has_stored_results(&self) -> bool {
         !self.files.is_empty()
+    }
+
+    /// Returns the warnings about the files of previous agents, once.
+    pub(crate) fn take_warnings(&mut self) -> Vec<String> {
+        std::mem::take(&mut self.warnings)
+    }
+
+    /// Records that a later part of a command's result is the content of an output file.
+    pub(crate) fn add_output_file(&mut self, attempt: AttemptId, extent: OutputFileExtent) {
+        self.output_files.entry(attempt).or_default().push(extent);
     }
 
     /// Returns true if an attempt's outcome must not be sent yet, because the manager has not adopted the attempt.
@@ -211,7 +228,7 @@ impl ResultStreams {
         outcome: Option<&ToManager>,
     ) {
         if let Some((_, stored)) = self.stored.get(&attempt) {
-            return self.replays.push_back(Replay { attempt, received_bytes, remaining_parts: stored.parts.clone() });
+            return self.replays.push_back(Replay { attempt, received_bytes, reader: AttemptReader::new(stored) });
         }
         self.resend_checkpoints(session, attempt);
         let held_output = self.held_output.remove(&attempt).unwrap_or_default();
@@ -232,34 +249,37 @@ impl ResultStreams {
     /// some.
     pub fn replay(&mut self, session: &mut Session) {
         while session.unacked_bulk_bytes() < MAX_REPLAY_BYTES
-            && let Some(Replay { attempt, received_bytes, remaining_parts }) = self.replays.front_mut()
+            && let Some(Replay { attempt, received_bytes, reader }) = self.replays.front_mut()
         {
             let attempt = *attempt;
-            let (file_key, StoredAttempt { finished, .. }) = &self.stored[&attempt];
+            let (file_key, stored) = &self.stored[&attempt];
             let (file, _) = &self.files[file_key];
-            let result = match remaining_parts.pop_front() {
-                Some(StoredPart::Output { offset, range }) => file.read(range).map(|data| {
+            match reader.next_chunk(file, stored) {
+                Ok(Some(StoredChunk::Output { offset, data })) => {
                     session.send_chunk(attempt.stream_id(), without_received(data.into(), offset, *received_bytes));
-                }),
-                Some(StoredPart::CheckpointData(range)) => {
-                    file.read(range).map(|data| session.send_chunk(attempt.checkpoint_stream_id(), data.into()))
                 }
-                Some(StoredPart::CheckpointEnd(length_and_crc)) => {
-                    send_checkpoint_end(session, attempt, finished.task, length_and_crc);
-                    continue;
+                Ok(Some(StoredChunk::CheckpointData(data))) => {
+                    session.send_chunk(attempt.checkpoint_stream_id(), data.into());
                 }
-                None => {
-                    session.send_final_chunk(attempt.stream_id(), Bytes::new(), encode(&finished.outcome_message));
+                Ok(Some(StoredChunk::CheckpointEnd(length_and_crc))) => {
+                    send_checkpoint_end(session, attempt, stored.finished.task, length_and_crc);
+                }
+                Ok(None) => {
+                    session.send_final_chunk(
+                        attempt.stream_id(),
+                        Bytes::new(),
+                        encode(&stored.finished.outcome_message),
+                    );
                     self.replayed.insert(attempt);
                     self.replays.pop_front();
-                    continue;
                 }
-            };
-            if result.is_err() {
-                // The task is not at fault, so it runs again as if it had been stopped.
-                let outcome = ToManager::Finished { attempt, outcome: AttemptOutcome::Cancelled, process: None };
-                session.send_final_chunk(attempt.stream_id(), Bytes::new(), encode(&outcome));
-                self.replays.pop_front();
+                Err(error) => {
+                    session.send(encode(&ToManager::Warning { text: damage_warning(&error) }));
+                    // The task is not at fault, so it runs again as if it had been stopped.
+                    let outcome = ToManager::Finished { attempt, outcome: AttemptOutcome::Cancelled, process: None };
+                    session.send_final_chunk(attempt.stream_id(), Bytes::new(), encode(&outcome));
+                    self.replays.pop_front();
+                }
             }
         }
     }
@@ -267,6 +287,7 @@ impl ResultStreams {
     /// Discards all data of an attempt that the manager has acknowledged or declined.
     pub fn discard(&mut self, attempt: AttemptId) {
         self.lengths.remove(&attempt);
+        self.output_files.remove(&attempt);
         self.held_output.remove(&attempt);
         self.checkpoints.remove(&attempt);
         let Some((file_key, StoredAttempt { finished, .. })) = self.stored.remove(&attempt) else { return };
@@ -278,12 +299,8 @@ impl ResultStreams {
             let has_completed =
                 matches!(finished.outcome_message, ToManager::Finished { outcome: AttemptOutcome::Completed(_), .. });
             let has_other_files = finished.notices.iter().any(|notice| matches!(notice, ToManager::FilesRetained(_)));
-            if self.replayed.remove(&attempt)
-                && has_completed
-                && !has_other_files
-                && let Some(batch_dir) = file.path.ancestors().nth(2)
-            {
-                titan_fs::cache::force_remove(&batch_dir.join(AttemptKey { task: finished.task, attempt }.to_string()));
+            if self.replayed.remove(&attempt) && has_completed && !has_other_files {
+                titan_fs::cache::force_remove(&file.retained_dir(&finished));
             }
         }
         self.remove_collected_files();
@@ -299,7 +316,7 @@ impl ResultStreams {
 
     fn remove_collected_files(&mut self) {
         for (_, (file, _)) in self.files.extract_if(.., |_, (_, attempt_count)| *attempt_count == 0) {
-            file::remove_with_empty_parents(&file.path);
+            writer::remove_with_empty_parents(&file.path);
         }
     }
 
@@ -307,6 +324,11 @@ impl ResultStreams {
     /// go directly to `writer`.
     pub fn store(mut self, session: Session, writer: &mut ResultFileWriter<'_>) {
         let mut unacknowledged = session.into_unacknowledged();
+        for (attempt, extents) in std::mem::take(&mut self.output_files) {
+            for extent in extents {
+                writer.add_output_file(attempt, extent);
+            }
+        }
         for attempt in self.lengths.keys().copied().collect::<Vec<_>>() {
             writer.start_output(attempt, self.hold(attempt, &mut unacknowledged));
             writer.write_output(attempt, &self.held_output.remove(&attempt).unwrap_or_default());
@@ -320,6 +342,10 @@ impl ResultStreams {
             writer.write_checkpoint_data(attempt, tail.held_open());
         }
     }
+}
+
+fn damage_warning(error: &std::io::Error) -> String {
+    format!("a stored result is damaged, so its task runs again: {error}")
 }
 
 /// Returns `data`, which starts at `offset` in a result, without the bytes that the manager has already received.

@@ -6,6 +6,7 @@
 use std::fs::File;
 use std::io::{self, BufWriter, Read, Write};
 use std::path::PathBuf;
+use std::sync::Arc;
 
 use titan_blobs::download::{BlobDownloader, DownloadEvent};
 use titan_blobs::{archive, store};
@@ -13,17 +14,21 @@ use titan_proto::files::BlobId;
 use titan_proto::helper::{self, BlobEncoding, HelperReply, HelperRequest};
 use titan_proto::{codec, compression};
 
+use crate::files::eviction::{CacheEvictor, DownloadReclaimer};
 use crate::files::retained::{self, AttemptKey};
 use crate::scratch::ScratchDirs;
 use crate::venv::VenvInstaller;
 
 const MAX_ATTEMPTS_PER_REPLY: usize = 10_000;
 const MAX_REQUEST_BYTES: u64 = 256 << 10;
+/// The disk space that is freed for packages whose size is unknown.
+const ASSUMED_VENV_BYTES: u64 = 1 << 30;
 
 pub(super) fn serve() -> io::Result<()> {
     let mut input = io::stdin().lock();
     let mut output = BufWriter::with_capacity(64 << 10, io::stdout().lock());
     let mut installer = VenvInstaller::default();
+    let evictor = Arc::new(CacheEvictor::new(Vec::new()));
     while let Some(request) = read_request(&mut input)? {
         let mut send = |reply: HelperReply| write_reply(&mut output, &reply);
         let final_reply = match request {
@@ -47,13 +52,19 @@ pub(super) fn serve() -> io::Result<()> {
                     .map(|()| HelperReply::Done)
             }
             HelperRequest::FindPythons { setup } => installer.find_pythons(setup).map(HelperReply::Pythons),
-            HelperRequest::OpenVenv { key, python, host_names } => installer.open(key, &python, host_names),
+            HelperRequest::OpenVenv { key, python, host_names } => {
+                match installer.open(key, &python, host_names.clone()) {
+                    Err(_) if evictor.keep_headroom(0) => installer.open(key, &python, host_names),
+                    result => result,
+                }
+            }
             HelperRequest::InstallLocked { lockfile } => {
+                evictor.keep_headroom(ASSUMED_VENV_BYTES);
                 installer.install_from_lockfile(&lockfile).map(|()| HelperReply::Done)
             }
             HelperRequest::UnpackBlob { blob, size_bytes, name } => installer
                 .fallback_store_dir()
-                .and_then(|dir| download_blob(&mut input, &mut output, dir, (blob, size_bytes), &name))
+                .and_then(|dir| download_blob(&mut input, &mut output, dir, (blob, size_bytes), &name, &evictor))
                 .and_then(|archive| installer.unpack(archive))
                 .map(|()| HelperReply::Done),
             HelperRequest::BlobReply { .. } => Err(io::ErrorKind::InvalidData.into()),
@@ -72,10 +83,13 @@ fn download_blob(
     fallback_store_dir: PathBuf,
     (blob, size_bytes): (BlobId, u64),
     name: &[u8],
+    evictor: &Arc<CacheEvictor>,
 ) -> io::Result<File> {
     let store_dirs = store::persistent_dir().into_iter().chain([fallback_store_dir]).collect();
     let mut downloader = BlobDownloader::new(store_dirs, store::DEFAULT_MAX_BYTES, MAX_REQUEST_BYTES);
+    downloader.set_reclaimer(DownloadReclaimer::new(Arc::clone(evictor)));
     downloader.retain(blob);
+    let _pin = downloader.pin([blob].into_iter());
     if !downloader.find_missing(vec![(blob, size_bytes)]).map_err(io::Error::other)?.is_empty() {
         downloader.start(blob, size_bytes, name);
     }
@@ -88,6 +102,8 @@ fn download_blob(
             }
         }
         if requests.is_empty() {
+            // The caller unpacks the blob.
+            evictor.keep_headroom(size_bytes);
             return store::open_blob(&downloader.store_dirs(), blob);
         }
         write_reply(output, &HelperReply::Requests(requests.clone()))?;

@@ -29,7 +29,6 @@ mod error;
 mod fd_passing;
 mod helper;
 pub mod host_environment;
-mod in_use_marker;
 mod inbox;
 mod lease;
 mod logind;

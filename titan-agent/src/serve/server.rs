@@ -89,7 +89,7 @@ pub(super) fn serve_stdio(scratch_id: &str) -> Result<AgentExitReason, ServeErro
     server.run(&inbox)
 }
 
-/// Serves the connections that bridges pass to `listener`, which is bound to `socket`. A session can span any number of
+/// Serves the connections that bridges pass to `listener`, which is bound to `socket`. A session can extent any number of
 /// them.
 pub(super) fn serve_socket(
     socket: AgentSocket,
@@ -330,6 +330,7 @@ impl AgentServer {
                 self.streams.send_output(&mut self.session, attempt, bytes);
             }
             AttemptEvent::Notice(message) => return self.drive_agent(AgentEvent::Notice { attempt, message }),
+            AttemptEvent::OutputFile(extent) => self.streams.add_output_file(attempt, extent),
             AttemptEvent::CheckpointData(bytes) => {
                 self.output_budget.subtract_queued_bytes(bytes.len());
                 self.streams.send_checkpoint_data(&mut self.session, attempt, bytes);

@@ -20,9 +20,9 @@ use signal_hook::consts::{SIGHUP, SIGINT, SIGQUIT, SIGTERM};
 use titan_platform::{cgroup, child_exit, descriptors, executable, tree};
 
 use super::bridge::DETACHED_ARG;
-use super::in_use_marker::InUseMarker;
 use super::lease::LeaseMonitor;
 use super::socket::AgentSocket;
+use crate::in_use_marker::InUseMarker;
 use crate::scratch::ScratchDirs;
 use crate::{env_vars, files};
 

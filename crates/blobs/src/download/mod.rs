@@ -12,11 +12,12 @@ use std::collections::{BTreeMap, VecDeque, btree_map};
 use std::io;
 use std::path::{Path, PathBuf};
 
-use titan_platform::errors::is_resource_shortage;
+use titan_platform::errors::{is_disk_full, is_resource_shortage};
 use titan_proto::files::{BlobId, BlobRequest, BlobRequestKind};
 
 use crate::delta::{self, Basis};
 use crate::partial::TempBlobFile;
+use crate::pins::{BlobPin, PinTable};
 use crate::store::BlobStore;
 use assembly::{AssemblyError, BlobAssembly};
 
@@ -53,6 +54,12 @@ pub enum DownloadError {
     HashMismatch,
 }
 
+/// Frees disk space for a download that has found the disk full.
+pub trait SpaceReclaimer: std::fmt::Debug + Send {
+    /// Tries to free `needed_bytes` on the disk of `dir`. Returns true if any space was freed since the last call.
+    fn reclaim(&mut self, dir: &Path, needed_bytes: u64) -> bool;
+}
+
 #[derive(Debug, Default)]
 pub struct BlobDownloader {
     /// The store directories that have not been tried yet, in order of preference.
@@ -65,8 +72,10 @@ pub struct BlobDownloader {
     stores: Vec<BlobStore>,
     /// The errors of the store directories that could not be opened or written to.
     store_errors: Vec<String>,
-    /// Number of users of each blob. These blobs are not evicted.
+    /// Number of users of each blob. These blobs are not evicted to keep a store within its size limit.
     ref_counts: BTreeMap<BlobId, u32>,
+    pins: PinTable,
+    reclaimer: Option<Box<dyn SpaceReclaimer>>,
     /// The sum of [`Download::remaining_bytes`].
     remaining_bytes: u64,
     written_bytes: u64,
@@ -121,6 +130,24 @@ impl BlobDownloader {
         Self { candidate_dirs: candidate_dirs.into(), max_store_bytes, max_request_bytes, ..Self::default() }
     }
 
+    /// Makes the downloader call `reclaimer` before it gives up on a store whose disk is full.
+    pub fn set_reclaimer(&mut self, reclaimer: impl SpaceReclaimer + 'static) {
+        self.reclaimer = Some(Box::new(reclaimer));
+    }
+
+    /// Protects blobs from every eviction, even if the disk is full. Call this before [`Self::find_missing`].
+    pub fn pin(&self, blobs: impl Iterator<Item = BlobId>) -> BlobPin {
+        self.pins.pin(blobs)
+    }
+
+    /// Lets other processes continue the unfinished downloads. Call this when no data arrives, because the sender may
+    /// have been killed.
+    pub fn release_partial_files(&mut self) {
+        for assembly in self.downloads.values_mut().filter_map(|download| download.assembly.as_mut()) {
+            assembly.partial.release();
+        }
+    }
+
     /// Returns the directories of the open stores.
     pub fn store_dirs(&self) -> Vec<PathBuf> {
         self.stores.iter().map(|store| store.dir.clone()).collect()
@@ -144,7 +171,7 @@ impl BlobDownloader {
         Ok(self.stores.iter_mut().fold(blobs, |blobs, store| store.find_missing(&blobs)))
     }
 
-    /// Protects a blob from eviction until the matching call to [`Self::release`].
+    /// Exempts a blob from the stores' size limit until the matching call to [`Self::release`].
     pub fn retain(&mut self, blob: BlobId) {
         *self.ref_counts.entry(blob).or_default() += 1;
     }
@@ -252,7 +279,7 @@ impl BlobDownloader {
         self.written_bytes += written_bytes;
         match result {
             Ok(()) => {}
-            Err(AssemblyError::Write(error)) => self.switch_store(request.blob, &error),
+            Err(AssemblyError::Write(error)) => self.on_write_error(request.blob, &error),
             Err(AssemblyError::Basis) => self.restart_without_local_data(request.blob),
             Err(AssemblyError::InvalidReply) => self.fail(request.blob, DownloadError::InvalidReply),
         }
@@ -281,7 +308,7 @@ impl BlobDownloader {
                 Ok(false) => Err(DownloadError::HashMismatch),
                 Err(error) => {
                     self.queue_download(blob, download);
-                    return self.switch_store(blob, &error);
+                    return self.on_write_error(blob, &error);
                 }
             }
         };
@@ -293,6 +320,7 @@ impl BlobDownloader {
         while let Some(dir) = self.candidate_dirs.pop_front() {
             match BlobStore::open(dir.clone(), self.max_store_bytes) {
                 Ok(store) => {
+                    self.pins.add_store(&store.dir);
                     self.stores.push(store);
                     return true;
                 }
@@ -300,6 +328,21 @@ impl BlobDownloader {
             }
         }
         false
+    }
+
+    /// Handles a failure to write `blob`. If space can be freed, the download continues from what its file has.
+    fn on_write_error(&mut self, blob: BlobId, error: &io::Error) {
+        let has_freed_space = match (&mut self.reclaimer, self.stores.last()) {
+            (Some(reclaimer), Some(store)) if is_disk_full(error) => {
+                reclaimer.reclaim(&store.dir, self.remaining_bytes)
+            }
+            _ => false,
+        };
+        if !has_freed_space {
+            self.switch_store(blob, error);
+        } else if let Some(download) = self.remove_download(blob) {
+            self.queue_download(blob, download);
+        }
     }
 
     /// Handles a failure to write `blob` by switching to the next store and restarting all downloads. If no other store
@@ -346,7 +389,7 @@ impl BlobDownloader {
                     }
                     // Retry after an active download has finished and closed its file.
                     Err(error) if is_resource_shortage(&error) && !self.in_flight.is_empty() => return,
-                    Err(error) => self.switch_store(blob, &error),
+                    Err(error) => self.on_write_error(blob, &error),
                 }
                 continue;
             };

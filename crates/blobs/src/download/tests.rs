@@ -155,11 +155,30 @@ fn damaged_partial_file_is_downloaded_again() {
 }
 
 #[test]
-fn concurrent_downloads_use_separate_files() {
-    let content = noise(0, 1 << 20);
-    let host = TestHost::new();
-    let _unfinished = host.download_start(&content, 1);
-    assert_eq!(host.download("data", &content), content.len());
+fn download_continues_from_that_of_a_live_process_and_both_finish() {
+    const STALLED_AT: u64 = 1 << 20;
+    let content = noise(0, SIZE);
+    for is_released in [false, true] {
+        let host = TestHost::new();
+        let mut stalled = host.start("data", &content);
+        let as_request = |event| if let DownloadEvent::Request(request) = event { Some(request) } else { None };
+        let (early_requests, late_requests): (Vec<_>, Vec<_>) =
+            stalled.poll().into_iter().filter_map(as_request).partition(|request| request.offset < STALLED_AT);
+        for request in early_requests {
+            deliver(&mut stalled, &request, &reply(&request, &content));
+        }
+        if is_released {
+            stalled.release_partial_files();
+        }
+        let partial_file = host.partial_file(&content);
+        assert_eq!(host.download("data", &content), SIZE - STALLED_AT as usize);
+        assert_eq!(partial_file.exists(), !is_released, "a released file is continued without a copy");
+        for request in late_requests {
+            deliver(&mut stalled, &request, &reply(&request, &content));
+        }
+        assert!(matches!(stalled.poll()[..], [DownloadEvent::Finished { result: Ok(None), .. }]));
+        assert!(fs::read(blob_path(&host.store_dir(), BlobId::of(&content))).unwrap() == content);
+    }
 }
 
 #[test]

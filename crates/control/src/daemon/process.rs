@@ -168,6 +168,8 @@ fn serve(name: &str, socket: &AgentSocket) -> io::Result<()> {
     listener.set_nonblocking(true)?;
     println!("ready");
     close_stdout()?;
+    // The replicated log and the results grow even while no task runs on this host.
+    titan_agent::files::eviction::spawn_monitor();
     let result = titan_engine::runtime::block_on(async {
         let (sender, clients) = mpsc::channel(1);
         tokio::spawn(boxed(accept_clients(UnixListener::from_std(listener)?, sender)));

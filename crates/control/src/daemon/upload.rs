@@ -5,9 +5,12 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::pin::pin;
+use std::sync::Arc;
 use std::{fs, io};
 
+use titan_agent::files::eviction::{CacheEvictor, DownloadReclaimer};
 use titan_blobs::download::{BlobDownloader, DownloadError, DownloadEvent};
+use titan_blobs::pins::BlobPin;
 use titan_blobs::store::{DEFAULT_MAX_BYTES, open_blob};
 use titan_fs::{create_private_dir_all, sync};
 use titan_platform::sync::lock;
@@ -30,14 +33,14 @@ pub(super) async fn receive(daemon: &Daemon, is_from_client: bool, stream: &mut 
     let incoming_dir = daemon.directory.incoming_dir();
     let _ = fs::remove_dir_all(&incoming_dir);
     let received = match transfer::receive_list(stream, &incoming_dir).await? {
-        Ok(files) => fetch_blobs(daemon, stream, &files).await?.map(|store_dirs| (files, store_dirs)),
+        Ok(files) => fetch_blobs(daemon, stream, &files).await?.map(|blobs| (files, blobs)),
         Err(error) => Err(error),
     };
     let store_upload = async {
-        let (files, store_dirs) = received?;
+        let (files, blobs) = received?;
         let file_hashes = files.file_hashes();
         let directory = incoming_dir.clone();
-        daemon.run_blocking(move || files.finish(&directory, |blob| open_blob(&store_dirs, blob))).await?;
+        daemon.run_blocking(move || blobs.copy_to(files, &directory)).await?;
         if is_from_client {
             super::missed_uploads::distribute(daemon, &incoming_dir).await?;
         }
@@ -52,6 +55,23 @@ pub(super) async fn receive(daemon: &Daemon, is_from_client: bool, stream: &mut 
     let _ = fs::remove_dir_all(&incoming_dir);
     let _ = fs::remove_dir_all(daemon.directory.fallback_cache_dir());
     send_status(stream, result.map(|()| UploadStatus::Done)).await
+}
+
+/// The blobs of an upload, once they are in the cache.
+#[derive(Default)]
+struct FetchedBlobs {
+    store_dirs: Vec<PathBuf>,
+    _pin: Option<BlobPin>,
+}
+
+impl FetchedBlobs {
+    fn copy_to(self, files: IncomingFiles, directory: &Path) -> io::Result<()> {
+        let copy_bytes = files.blob_parts().fold(0, |total: u64, part| total.saturating_add(part.size_bytes));
+        if copy_bytes > 0 {
+            CacheEvictor::new(Vec::new()).keep_headroom(copy_bytes);
+        }
+        files.finish(directory, |blob| open_blob(&self.store_dirs, blob))
+    }
 }
 
 /// Links the uploaded files into `base_dir`, their permanent location, and syncs them to disk.
@@ -78,19 +98,19 @@ async fn with_heartbeats<T>(stream: &mut (impl AsyncWrite + Unpin), work: impl F
     }
 }
 
-/// Requests the blobs of `files` that the cache lacks, and returns the directories of the stores that then have them.
-/// The outer error is a connection error.
+/// Requests the blobs of `files` that the cache lacks. The outer error is a connection error.
 async fn fetch_blobs(
     daemon: &Daemon,
     stream: &mut BoxedStream,
     files: &IncomingFiles,
-) -> io::Result<io::Result<Vec<PathBuf>>> {
+) -> io::Result<io::Result<FetchedBlobs>> {
     let parts: BTreeMap<BlobId, BlobPart> = files.blob_parts().map(|part| (part.blob, part.clone())).collect();
     if parts.is_empty() {
-        return Ok(Ok(Vec::new()));
+        return Ok(Ok(FetchedBlobs::default()));
     }
     let store_dirs = daemon.cache_dir.iter().cloned().chain([daemon.directory.fallback_cache_dir()]).collect();
     let mut downloader = BlobDownloader::new(store_dirs, DEFAULT_MAX_BYTES, MAX_BLOB_REPLY_BYTES);
+    downloader.set_reclaimer(DownloadReclaimer::new(Arc::new(CacheEvictor::new(Vec::new()))));
     let start = run_blocking(&*daemon.transport, move || (start_downloads(&mut downloader, &parts), downloader));
     let (mut result, mut downloader) = with_heartbeats(stream, start).await??;
     let (mut reader, mut writer) = tokio::io::split(stream);
@@ -134,16 +154,17 @@ async fn fetch_blobs(
     while outstanding_count > 0 {
         with_heartbeats(&mut writer, receive_replies(&mut reader, &mut outstanding_count)).await??;
     }
-    Ok(result.map(|()| downloader.store_dirs()))
+    Ok(result.map(|pin| FetchedBlobs { store_dirs: downloader.store_dirs(), _pin: Some(pin) }))
 }
 
-fn start_downloads(downloader: &mut BlobDownloader, parts: &BTreeMap<BlobId, BlobPart>) -> io::Result<()> {
+fn start_downloads(downloader: &mut BlobDownloader, parts: &BTreeMap<BlobId, BlobPart>) -> io::Result<BlobPin> {
+    let pin = downloader.pin(parts.keys().copied());
     parts.keys().for_each(|blob| downloader.retain(*blob));
     let blobs = parts.values().map(|part| (part.blob, part.size_bytes)).collect();
     for (blob, size_bytes) in downloader.find_missing(blobs).map_err(io::Error::other)? {
         downloader.start(blob, size_bytes, &parts[&blob].name);
     }
-    Ok(())
+    Ok(pin)
 }
 
 /// Receives the next group of replies, if any are outstanding.

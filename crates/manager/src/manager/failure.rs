@@ -33,9 +33,11 @@ impl Manager {
             FailureCause::Task | FailureCause::InputsChanged => !self.is_speculative(task, attempt),
             // The failure uses up a retry only if the task cannot move to another host.
             FailureCause::HostDegraded => !self.has_alternative_host(task, host),
-            FailureCause::HostUnsuitable | FailureCause::Setup | FailureCause::GpuBusy | FailureCause::Preempted => {
-                false
-            }
+            FailureCause::HostUnsuitable
+            | FailureCause::Setup
+            | FailureCause::GpuBusy
+            | FailureCause::Preempted
+            | FailureCause::CacheEvicted => false,
         };
         // A failed setup is reported for each task of the job, but counts as only one host fault.
         let is_repeated_setup_failure =

@@ -225,6 +225,9 @@ impl Manager {
                 self.effects.push(ManagerEffect::Report(ManagerReport::Requeued { task, host, is_preempted }));
                 self.discard_and_reschedule(attempt_info);
             }
+            AttemptOutcome::Failed { cause: FailureCause::CacheEvicted, .. } => {
+                self.discard_and_reschedule(attempt_info);
+            }
             AttemptOutcome::Failed { reason, cause, result } => {
                 self.on_attempt_failed(attempt_info, cause, &reason, result.is_some());
             }

@@ -105,6 +105,9 @@ impl AgentServer {
             // The manager waits for the first report.
             self.report_load();
         }
+        for text in self.streams.take_warnings() {
+            self.send(&ToManager::Warning { text });
+        }
         let sender = self.event_sender.clone();
         let notify = move |events| {
             sender.send(ServerEvent::Fetcher(events));
@@ -112,7 +115,9 @@ impl AgentServer {
         let scratch_dirs =
             [&*self.scratch.primary_dir].into_iter().chain(self.scratch.fallback_dir()).map(Path::to_owned).collect();
         let progress = std::sync::Arc::clone(&self.transfer_reporter.inputs);
-        let fetcher = files::spawn_fetch_thread(config.host.clone(), max_cache_bytes, scratch_dirs, progress, notify);
+        let evictor = Arc::clone(&self.scratch.evictor);
+        let fetcher =
+            files::spawn_fetch_thread(config.host.clone(), max_cache_bytes, scratch_dirs, evictor, progress, notify);
         self.fetcher = Some(fetcher.map_err(ServeError::ThreadSpawn)?);
         match &mut self.executors {
             // A new manager has taken over. Keep the executors, which still run the previous manager's attempts.

@@ -1,19 +1,21 @@
 //! The end of the event loop: stops all attempts, and stores the results that no manager has acknowledged.
 
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use titan_platform::tree;
+use titan_proto::id::{AttemptId, TaskId};
 use titan_proto::session::Session;
 
 use super::{AgentServer, INITIAL_HEARTBEAT_INTERVAL, ServerEvent};
 use crate::attempt_events::AttemptEvent;
 use crate::core::{AgentEvent, AgentExitReason};
-use crate::files::retained::RetainedFileStore;
+use crate::files::retained::{AttemptKey, RetainedFileStore};
 use crate::results::{ResultFileWriter, ResultLocation};
+use crate::scratch::ScratchDirs;
 use crate::serve::connection::ManagerConnectionEvent;
 use crate::serve::error::ServeError;
 use crate::serve::inbox::Inbox;
@@ -24,6 +26,9 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(3);
 /// Time that the watcher allows for each step of storing, including the final sync. No task is running by then.
 const STORE_STEP_LEASE: Duration = Duration::from_secs(60);
 
+/// The slowest disk for which the watcher allows enough time.
+const MIN_STORE_BYTES_PER_S: u64 = 5 << 20;
+
 /// Maximum time to write the last messages to the manager.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -32,6 +37,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The directory for the results of one batch on one host, among the batch's kept files.
 struct KeptResults<'a> {
     store: &'a RetainedFileStore,
+    scratch: &'a ScratchDirs,
     rendezvous_name: &'a str,
 }
 
@@ -42,6 +48,15 @@ impl ResultLocation for KeptResults<'_> {
 
     fn reserve(&self, bytes: u64) -> io::Result<()> {
         self.store.reserve(bytes)
+    }
+
+    fn free_space(&self, path: &Path) -> bool {
+        self.scratch.evictor.evict_for_write(path, 0, &mut self.scratch.evictor.mark())
+    }
+
+    fn retain_outputs(&self, task: TaskId, attempt: AttemptId, paths: &[Vec<u8>]) -> io::Result<Vec<PathBuf>> {
+        let sent_dir = self.scratch.take_sent_dir(attempt);
+        self.store.retain_outputs(AttemptKey { task, attempt }, sent_dir.as_deref(), paths)
     }
 }
 
@@ -93,9 +108,11 @@ impl AgentServer {
         let host_context = self.executors.as_ref().map(|executors| Arc::clone(&executors.host_context));
         let rendezvous_name = self.socket.as_ref().map(|socket| socket.name().to_owned());
         let Some((host_context, rendezvous_name)) = host_context.zip(rendezvous_name) else { return };
-        let location = KeptResults { store: &host_context.retained_store, rendezvous_name: &rendezvous_name };
+        let scratch = Arc::clone(&self.scratch);
+        let location =
+            KeptResults { store: &host_context.retained_store, scratch: &scratch, rendezvous_name: &rendezvous_name };
         let mut writer = ResultFileWriter::new(&location, &self.scratch.id);
-        self.extend_lease_for_storing();
+        self.extend_lease_for_storing(0);
         self.agent.stop_scheduling();
         // The manager discards a checkpoint of which it has only a part, so the last one must be saved in full.
         host_context.manager_generation.fetch_add(1, Ordering::Relaxed);
@@ -118,12 +135,13 @@ impl AgentServer {
             self.output_budget.set_unacked_bytes(0);
             if has_progressed {
                 progressed_at = Instant::now();
-                self.extend_lease_for_storing();
+                self.extend_lease_for_storing(0);
             } else {
                 // An attempt may have spawned its process just after it was interrupted.
                 self.kill_commands();
             }
         }
+        self.extend_lease_for_storing(writer.referenced_bytes());
         let is_orderly = !matches!(result, Err(_) | Ok(AgentExitReason::Protocol { .. }));
         self.agent.unacknowledged_attempts(is_orderly).into_iter().for_each(|finished| writer.write_outcome(finished));
         if matches!(result, Ok(AgentExitReason::LeaseExpired)) {
@@ -142,6 +160,7 @@ impl AgentServer {
                 self.output_budget.subtract_queued_bytes(bytes.len());
                 writer.write_output(attempt, &bytes);
             }
+            AttemptEvent::OutputFile(extent) => writer.add_output_file(attempt, extent),
             AttemptEvent::CheckpointData(bytes) => {
                 self.output_budget.subtract_queued_bytes(bytes.len());
                 writer.write_checkpoint_data(attempt, &bytes);
@@ -160,9 +179,10 @@ impl AgentServer {
         self.agent.handle(self.now(), event, &mut Vec::new());
     }
 
-    fn extend_lease_for_storing(&mut self) {
+    /// Gets time for the next step, which may copy and sync files of `file_bytes`.
+    fn extend_lease_for_storing(&mut self, file_bytes: u64) {
         if let Some(reporter) = &mut self.lease_reporter {
-            reporter.report(Some(STORE_STEP_LEASE));
+            reporter.report(Some(STORE_STEP_LEASE + Duration::from_secs(file_bytes / MIN_STORE_BYTES_PER_S)));
         }
     }
 }

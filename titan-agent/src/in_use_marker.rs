@@ -1,13 +1,14 @@
 //! Marks the host cache as in use, for `titan clean` on another machine that has the same home directory.
 //!
 //! Such a machine sees neither this one's processes nor, on many network file systems, its locks. The marker is
-//! therefore a file that is renewed periodically. `clean.sh` in `titan-launch` reads it.
+//! therefore a file that is renewed periodically. `clean.sh` in `titan-launch` reads it, and so does an agent that
+//! evicts files from the cache.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::mpsc::{self, RecvTimeoutError, Sender};
 use std::thread::{self, JoinHandle};
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use titan_fs::{cache, private_dir};
 
@@ -17,16 +18,46 @@ const RENEWAL_INTERVAL: Duration = Duration::from_secs(60);
 const MAX_AGE: Duration = Duration::from_mins(10);
 
 const FILE_PREFIX: &str = ".in-use-";
+/// Precedes the agent's start time at the end of the file name, in Unix seconds. Titan 0.5.0 and earlier omit both.
+const START_PREFIX: &str = ".since-";
+
+/// The agents that use the cache.
+#[derive(Debug, Default)]
+pub(crate) struct CacheUsers {
+    pub(crate) count: usize,
+    /// Whether any is of Titan 0.5.0 or earlier. Such an agent neither pins blobs nor counts for `longest_run_time`.
+    pub(crate) has_old_release: bool,
+    pub(crate) longest_run_time: Duration,
+}
+
+impl CacheUsers {
+    pub(crate) fn read() -> Self {
+        let mut users = Self::default();
+        for path in markers(&cache::preferred_dir()).filter(|path| !is_expired(path)) {
+            users.count += 1;
+            let start = path.to_str().and_then(|path| path.rsplit_once(START_PREFIX)?.1.parse().ok());
+            match start.map(Duration::from_secs) {
+                Some(start) => users.longest_run_time = users.longest_run_time.max(unix_time().saturating_sub(start)),
+                None => users.has_old_release = true,
+            }
+        }
+        users
+    }
+}
+
+fn unix_time() -> Duration {
+    cache::wall_clock().duration_since(UNIX_EPOCH).unwrap_or_default()
+}
 
 /// Keeps a marker file in the cache of the home directory until it is dropped. Other machines cannot see the fallback
 /// caches.
-pub(super) struct InUseMarker(Option<(Sender<()>, JoinHandle<()>)>);
+pub(crate) struct InUseMarker(Option<(Sender<()>, JoinHandle<()>)>);
 
 impl InUseMarker {
     /// Starts marking the cache for the agent with this PID. `scratch_id` makes the file's name unique.
-    pub(super) fn create(scratch_id: &str, agent_pid: u32) -> Self {
+    pub(crate) fn create(scratch_id: &str, agent_pid: u32) -> Self {
         let cache_dir = cache::preferred_dir();
-        let path = cache_dir.join(format!("{FILE_PREFIX}{scratch_id}"));
+        let path = cache_dir.join(format!("{FILE_PREFIX}{scratch_id}{START_PREFIX}{}", unix_time().as_secs()));
         let (stop_tx, stop_rx) = mpsc::channel();
         let renew_until_stopped = move || {
             let content = format!("{agent_pid} {}\n", machine_identity());
@@ -57,12 +88,17 @@ impl Drop for InUseMarker {
     }
 }
 
+fn markers(cache_dir: &Path) -> impl Iterator<Item = PathBuf> + use<> {
+    cache::dir_entries(cache_dir)
+        .filter(|path| path.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(FILE_PREFIX.as_bytes())))
+}
+
+fn is_expired(marker: &Path) -> bool {
+    marker.metadata().is_ok_and(|metadata| cache::age(&metadata) > MAX_AGE)
+}
+
 fn remove_expired_markers(cache_dir: &Path) {
-    let is_expired = |path: &PathBuf| {
-        path.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(FILE_PREFIX.as_bytes()))
-            && path.metadata().is_ok_and(|metadata| cache::age(&metadata) > MAX_AGE)
-    };
-    cache::dir_entries(cache_dir).filter(is_expired).for_each(|path| _ = fs::remove_file(path));
+    markers(cache_dir).filter(|path| is_expired(path)).for_each(|path| _ = fs::remove_file(path));
 }
 
 /// Returns a text that is equal for two processes if they see each other's PIDs. It is blank where `/proc` is missing.
