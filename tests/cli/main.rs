@@ -117,6 +117,8 @@ mod recovery;
 #[cfg(target_os = "linux")]
 mod released_format_4;
 #[cfg(target_os = "linux")]
+mod released_format_5;
+#[cfg(target_os = "linux")]
 mod report;
 #[cfg(target_os = "linux")]
 mod requests;
