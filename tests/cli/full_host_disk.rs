@@ -64,6 +64,11 @@ fn detached_batch_makes_room_too() {
 }
 
 #[test]
+fn cache_makes_room_for_a_new_agent() {
+    run_with_small_host("fill_cache_mb 30; rm $cache/agent-*; set_free_mb 0; $titan map true ::: 1; ls $cache/agent-*");
+}
+
+#[test]
 fn inputs_of_queued_tasks_do_not_fill_the_disk() {
     run_with_small_host(
         "for i in $(seq 40); do random_mb 1 > in$i; done; set_free_mb 5

@@ -34,7 +34,7 @@ choose_cache_dir() {
 prepare_dir() {
     [ -d "$1" ] || reject_dir 'cannot be created' || return
     is_private_dir "$1" || reject_dir 'must be owned by you and have mode 700' || return
-    has_space "$1" || reject_dir 'has no space left' || return
+    has_space "$1" || { evict_caches "$1" && has_space "$1"; } || reject_dir 'has no space left' || return
 
     # Running a trivial program is the only portable way to detect a noexec mount.
     _titan_temp=$1/$_titan_temp_name
@@ -64,6 +64,19 @@ has_space() {
         ''|*[!0-9]*) return 0;;
     esac
     ! [ "$1" -lt $((_titan_size / 1024 + _titan_spare_kib)) ]
+}
+
+# evict_caches DIR
+# Deletes the cached inputs and projects in DIR, or fails if another process may be using them. Agents mark only the
+# first candidate directory as in use, so no other is changed.
+evict_caches() {
+    [ -z "$_titan_problems" ] || return
+    [ -z "$(find "$1" -maxdepth 1 -name '.in-use-*' -mmin -10 2>&1)" ] || return
+    [ -z "$(find "$1/blobs" -maxdepth 2 -name 'pins-*' 2>/dev/null)" ] || return
+    # The manifests go first, so that a half-deleted project does not count as complete.
+    find "$1/projects" -maxdepth 2 -name manifest -exec rm -f {} + 2>/dev/null
+    rm -rf "$1/blobs" "$1/projects" 2>/dev/null
+    return 0
 }
 
 # install_upload PATH HASH SIZE
