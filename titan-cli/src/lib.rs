@@ -44,6 +44,7 @@ pub fn main() -> ExitCode {
         Ok(Err(error)) => report_error(&error),
         Err(_) => exit::BUG,
     };
+    titan_launch::close_logins();
     if panic_hook::has_panicked() {
         stdio::print_stderr("error: this is a bug in Titan; the lines above show where it occurred");
         return ExitCode::from(exit::BUG);

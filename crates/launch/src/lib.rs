@@ -96,7 +96,7 @@ pub use locale::TaskLocale;
 pub use login_limiter::{LoginLimiter, LoginPermit};
 use pacer::ConnectionPacer;
 use ssh::banner::BannerWatcher;
-pub use ssh::history::share_logins;
+pub use ssh::history::{close_logins, share_logins};
 use ssh::login::SshLogin;
 use upload_queue::UploadQueue;
 

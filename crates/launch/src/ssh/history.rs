@@ -19,7 +19,7 @@ use titan_proto::hash::sha256_hex;
 use tokio::sync::OwnedMutexGuard;
 
 use super::keys;
-use super::master::SshMaster;
+use super::master::{self, SshMaster};
 use super::options::SshDestination;
 use crate::LaunchError;
 
@@ -172,6 +172,12 @@ pub fn share_logins(command: &mut Command) {
             }
         }
     }
+}
+
+/// Closes the connections that were kept for later use. Otherwise they close shortly after this process has exited.
+pub fn close_logins() {
+    lock(&DESTINATIONS).clear();
+    master::remove_global_control_dir();
 }
 
 #[cfg(test)]

@@ -28,6 +28,8 @@ const IDLE_TIMEOUT_OPTION: &str = "ControlPersist=10s";
 /// connect to a host in several phases, and the master must stay open between them.
 const INTERACTIVE_IDLE_TIMEOUT_OPTION: &str = "ControlPersist=1h";
 
+static GLOBAL_CONTROL_DIR: Mutex<Option<Arc<ControlDirectory>>> = Mutex::new(None);
+
 /// An ssh master connection. Dropping it kills the master process.
 pub(super) struct SshMaster {
     socket: PathBuf,
@@ -190,12 +192,16 @@ fn unique_name() -> String {
 /// Returns the control directory for masters that live as long as this process. Its guard process stops them when Titan
 /// exits.
 pub(super) fn global_control_dir(options: &SshOptions) -> Result<Arc<ControlDirectory>, LaunchError> {
-    static CONTROL_DIR: Mutex<Option<Arc<ControlDirectory>>> = Mutex::new(None);
-    let mut control_dir = lock(&CONTROL_DIR);
+    let mut control_dir = lock(&GLOBAL_CONTROL_DIR);
     if let Some(control_dir) = &*control_dir {
         return control_dir.ensure_exists().map(|()| Arc::clone(control_dir));
     }
     let new_dir = ControlDirectory::new(options, &format!("logins-{}", std::process::id()), None);
     let new_dir = new_dir.map_err(|error| LaunchError::new(error.to_string(), None, LaunchErrorKind::Permanent))?;
     Ok(Arc::clone(control_dir.insert(Arc::new(new_dir))))
+}
+
+/// Stops the masters in the global control directory, and waits until it has been removed.
+pub(super) fn remove_global_control_dir() {
+    lock(&GLOBAL_CONTROL_DIR).take();
 }
