@@ -593,7 +593,9 @@ fn first_task(run: &mut Run) -> Limit {
     wait_until(COMMAND_TIMEOUT, "a task has started", || {
         run.hosts().iter().any(|host| host.home_source().join("started").exists())
     });
-    Limit(Direction::Up, RANDOM_BYTES * 3 / 2)
+    // On a distant link, TCP takes seconds to use the share that another upload has given up.
+    let max_percent = if run.round_trip < Duration::from_millis(100) { 150 } else { 250 };
+    Limit(Direction::Up, RANDOM_BYTES / 100 * max_percent)
 }
 
 fn mandelbrot(run: &mut Run) -> Limit {

@@ -68,7 +68,8 @@ impl AgentConnection {
         if unsent_bytes == 0 || (self.upload_turn == UploadTurn::Unneeded && unsent_bytes < MIN_LARGE_UPLOAD_BYTES) {
             return self.end_upload_turn();
         }
-        let has_turn = self.shared_uploads.request_turn(self.clock.now(), self.worker, delivered_bytes);
+        let has_turn =
+            self.shared_uploads.request_turn(self.clock.now(), self.worker, delivered_bytes, self.reported_round_trip);
         self.upload_turn = if has_turn { UploadTurn::Active } else { UploadTurn::Waiting };
         session.pause_bulk(!has_turn);
     }
