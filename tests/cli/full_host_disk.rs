@@ -80,7 +80,9 @@ fn inputs_of_queued_tasks_do_not_fill_the_disk() {
 fn task_that_outruns_the_eviction_runs_once_more() {
     let script = r#"
         fill_cache_mb 2; set_free_mb 20
-        $titan map -o out -s "echo >> $top/starts; fallocate -l 21500000 big && rm big && echo {} > out" ::: 1
+        # A real write could be slow enough for the eviction to win, so this task only checks the free space.
+        reserve='[ $(df -k --output=avail . | tail -1) -gt 21000 ] || { echo No space left on device >&2; exit 1; }'
+        $titan map -o out -s "echo >> $top/starts; $reserve; echo {} > out" ::: 1
         test "$(wc -l < $top/starts)" = 2; wait_for_agent_exit
         # Without a cache to blame, a failure is final.
         ! $titan map -o {} -s "echo >> $top/starts; fallocate -l 50000000 {}" ::: huge || exit 1

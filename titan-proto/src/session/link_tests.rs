@@ -12,6 +12,9 @@ use super::simulated_link::{Link, Simulation, transfer_time};
 const RTTS_MS: [u64; 5] = [0, 30, 130, 300, 600];
 const RATES_MBIT: [f64; 5] = [0.5, 2.0, 20.0, 100.0, 1_000.0];
 const MIN_UTILIZATION: f64 = 0.9;
+const MAX_QUEUE_MS: u64 = 100;
+/// The limit for all connections on a link together. One of them may probe just as the others end their drains.
+const MAX_SHARED_QUEUE_MS: u64 = 200;
 const UP: &[usize] = &[0];
 const BOTH_WAYS: &[usize] = &[0, 1];
 
@@ -85,7 +88,8 @@ impl Transfers {
 
 #[track_caller]
 fn assert_fills(link: Link, connection_count: usize, directions: &'static [usize]) {
-    Transfers::start(link, connection_count, directions, Duration::ZERO).assert_full_with_short_queue(100);
+    let max_queue_ms = if connection_count == 1 { MAX_QUEUE_MS } else { MAX_SHARED_QUEUE_MS };
+    Transfers::start(link, connection_count, directions, Duration::ZERO).assert_full_with_short_queue(max_queue_ms);
 }
 
 #[test]
@@ -134,8 +138,8 @@ fn several_hosts_share_one_link() {
 fn hosts_that_join_a_busy_link_add_no_lasting_queue() {
     for link in [Link::new(0, 2.0), Link::new(30, 20.0), Link::new(300, 20.0)] {
         let mut transfers = Transfers::start(link, 4, UP, Duration::from_millis(700));
-        transfers.assert_full_with_short_queue(4 * 100);
-        transfers.assert_full_with_short_queue(100);
+        transfers.assert_full_with_short_queue(4 * MAX_QUEUE_MS);
+        transfers.assert_full_with_short_queue(MAX_SHARED_QUEUE_MS);
     }
 }
 
@@ -152,12 +156,12 @@ fn sender_follows_changes_of_rate_and_distance() {
     for link in [Link::new(200, 2.0), Link::new(200, 20.0), Link::new(30, 20.0)] {
         transfers.simulation.link = link;
         transfers.settle();
-        transfers.assert_full_with_short_queue(100);
+        transfers.assert_full_with_short_queue(MAX_QUEUE_MS);
     }
     // A longer route looks like a queue, until two drains have not removed it.
     transfers.simulation.link = Link::new(300, 20.0);
     transfers.simulation.run_for(Duration::from_secs(25));
-    transfers.assert_full_with_short_queue(100);
+    transfers.assert_full_with_short_queue(MAX_QUEUE_MS);
 }
 
 #[test]

@@ -341,6 +341,7 @@ fn batch_leftovers(batch_dir: &Path) -> Vec<String> {
             "journal",
             "journal.length",
             "journal.damaged",
+            "additions",
             "hosts.json",
             "environment.json",
             "continued",

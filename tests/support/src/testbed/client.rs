@@ -126,7 +126,7 @@ impl ClientMachine {
     }
 
     /// Returns the processes in the client's network namespace, except the holder process that keeps the namespace
-    /// alive. The PIDs are valid in the test's PID namespace.
+    /// alive and the relays that add latency. The PIDs are valid in the test's PID namespace.
     pub fn processes(&self) -> Vec<ProcessInfo> {
         let holder_proc_dir = self.proc_dir();
         let Ok(net_namespace) = fs::read_link(holder_proc_dir.join("ns/net")) else { return Vec::new() };
@@ -134,7 +134,9 @@ impl ClientMachine {
             dir != holder_proc_dir
                 && fs::read_link(dir.join("ns/net")).is_ok_and(|namespace| namespace == net_namespace)
         };
-        processes::list(Path::new("/proc"), is_on_client)
+        let mut processes = processes::list(Path::new("/proc"), is_on_client);
+        processes.retain(|process| !process.command_line().contains("/wire link "));
+        processes
     }
 
     /// Signals each client process whose command line contains `pattern`, and returns those processes.
