@@ -213,6 +213,53 @@ fn results_are_readable_before_download() {
     env.wait_for_cleanup();
 }
 
+/// Detaches a pipeline in which `a` fails and `b` depends on it. The batch then runs until the file `go` exists.
+fn detach_failing_pipeline(env: &TestEnv) {
+    env.write_cluster(THREE_HOST_CLUSTER);
+    let jobs = format!(
+        "[[job]]\nname = 'a'\nshell = 'echo out; exit 7'\noutputs = ['a']\n\
+         [[job]]\nname = 'b'\nshell = 'true'\ninputs = [{{ job = 'a' }}]\n\
+         [[job]]\nname = 'c'\nshell = 'until test -e {}; do sleep 0.1; done'\n",
+        env.path("go").display()
+    );
+    env.write("jobs.toml", &jobs);
+    env.run_titan("batch jobs.toml --detach --cluster c.toml").assert_exit_code(0);
+}
+
+fn wait_until_failed(env: &TestEnv) {
+    wait_until(WAIT_TIMEOUT, "the batch has failed", || {
+        env.run_titan("status --json").single_json_object()["state"] == "FAILED"
+    });
+}
+
+#[test]
+fn download_keeps_the_time_at_which_a_dependent_task_was_cancelled() {
+    let _permit = BudgetPermit::acquire(3);
+    for is_download_interrupted in [false, true] {
+        let env = TestEnv::new();
+        detach_failing_pipeline(&env);
+        let end_times = || {
+            let tasks = env.run_titan("tasks --json").json_lines();
+            [0, 1].map(|index| tasks[index]["ended"].as_str().map(str::to_owned))
+        };
+        wait_until(WAIT_TIMEOUT, "b is cancelled", || end_times()[1].is_some());
+        let [failed_at, cancelled_at] = end_times();
+        if is_download_interrupted {
+            let mut viewer = TestProcess::spawn(&mut exec_command(&env, "$titan attach"));
+            wait_until(WAIT_TIMEOUT, "the failure is downloaded", || !viewer.stdout().is_empty());
+            viewer.send_signal(Signal::INT);
+            viewer.wait().assert_exit_code(130);
+        }
+        env.write("go", "");
+        wait_until_failed(&env);
+        env.run_titan("attach").assert_exit_code(1);
+        let [a_ended, b_ended] = end_times();
+        assert_eq!(a_ended, failed_at);
+        assert!(failed_at <= b_ended && b_ended <= cancelled_at, "{b_ended:?} is not {cancelled_at:?}");
+        env.wait_for_cleanup();
+    }
+}
+
 #[test]
 fn cancelled_batch_results_stay_on_hosts_until_attach() {
     let _permit = BudgetPermit::acquire(3);

@@ -159,6 +159,15 @@ pub enum ManagerRecord {
 }
 
 impl ManagerRecord {
+    /// Returns the task whose result or outcome this record holds.
+    pub fn finished_task(&self) -> Option<TaskId> {
+        match self {
+            Self::ResultAccepted(result) => Some(result.task),
+            Self::TaskFinished { outcome, .. } => Some(outcome.task),
+            _ => None,
+        }
+    }
+
     /// Returns the attempt that this record marks as finished, if any.
     pub fn finished_attempt(&self) -> Option<AttemptId> {
         match self {

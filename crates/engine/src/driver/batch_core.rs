@@ -183,7 +183,9 @@ impl<'a> BatchCore<'a> {
             ManagerEffect::Deliver(outcome) => {
                 self.sinks.enqueue(SinkCommand::TaskFinished(outcome, at_ms.unwrap_or_else(now_ms)));
             }
-            ManagerEffect::DeliverUnstarted(tasks) => self.sinks.enqueue(SinkCommand::TasksUnstarted(tasks, now_ms())),
+            ManagerEffect::DeliverUnstarted(tasks) => {
+                self.sinks.enqueue(SinkCommand::TasksUnstarted(tasks, at_ms.unwrap_or_else(now_ms)));
+            }
             ManagerEffect::Finished(completion) => self.report.completion = Some(completion),
         }
         notifications

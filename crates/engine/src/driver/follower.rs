@@ -10,9 +10,7 @@ use std::io;
 use std::sync::Arc;
 
 use titan_manager::journal::{AddedHost, JournalEntry, JournaledRows, RowChunk, TimelineEvent};
-use titan_manager::{
-    AcceptedResult, Backpressure, FinishReason, ManagerEffect, ManagerEvent, ManagerRecord, ManagerReport, TaskOutcome,
-};
+use titan_manager::{Backpressure, FinishReason, ManagerEffect, ManagerEvent, ManagerRecord, ManagerReport};
 use titan_project::files::SharedVersionIndex;
 use titan_proto::id::TaskId;
 use titan_store::shutdown::ShutdownReceiver;
@@ -58,8 +56,10 @@ pub(crate) struct JournalFollower<'a> {
     rows: JournaledRows,
     /// When each task finished on its host. A task is removed once its outcome is delivered.
     task_finished_at_ms: BTreeMap<TaskId, u64>,
-    /// When the leader wrote the record that is currently being replayed.
-    current_record_at_ms: Option<u64>,
+    /// When the leader wrote the latest entry that has been replayed.
+    leader_time_ms: Option<u64>,
+    /// Whether the current effects follow directly from that entry, and not from local progress such as a commit.
+    is_replaying: bool,
     /// Whether the leader has journaled its exit. That entry proves that the agents have stopped, so the host daemons
     /// may not be removed before it arrives.
     has_leader_finished: bool,
@@ -71,14 +71,16 @@ impl<'a> JournalFollower<'a> {
         job_tasks: Vec<Arc<dyn JobTasks>>,
         committed_outputs: SharedVersionIndex,
         rows: JournaledRows,
+        task_finished_at_ms: BTreeMap<TaskId, u64>,
     ) -> Self {
         Self {
             core,
             job_tasks,
             committed_outputs,
             rows,
-            task_finished_at_ms: BTreeMap::new(),
-            current_record_at_ms: None,
+            leader_time_ms: task_finished_at_ms.values().copied().max(),
+            task_finished_at_ms,
+            is_replaying: false,
             has_leader_finished: false,
         }
     }
@@ -151,17 +153,11 @@ impl<'a> JournalFollower<'a> {
         for entry in entries {
             match entry {
                 JournalEntry::Manager { record, at_ms } => {
-                    if let ManagerRecord::ResultAccepted(AcceptedResult { task, .. })
-                    | ManagerRecord::TaskFinished { outcome: TaskOutcome { task, .. }, .. } = &record
-                    {
-                        self.task_finished_at_ms.insert(*task, at_ms);
-                    }
+                    self.task_finished_at_ms.extend(record.finished_task().map(|task| (task, at_ms)));
                     if let ManagerRecord::AttemptAssigned { task, attempt, .. } = record {
                         self.core.sinks.on_attempt_started(attempt, task);
                     }
-                    self.current_record_at_ms = Some(at_ms);
-                    self.handle_event(ManagerEvent::Replicated(record));
-                    self.current_record_at_ms = None;
+                    self.replay_event(ManagerEvent::Replicated(record), at_ms);
                     if !self.wait_until_old_results_dropped().await {
                         return;
                     }
@@ -178,7 +174,7 @@ impl<'a> JournalFollower<'a> {
                     if completion.reason == FinishReason::Cancelled {
                         self.core.report.disposition = BatchDisposition::Cancelled;
                     }
-                    self.handle_event(ManagerEvent::LeaderFinished(completion.reason));
+                    self.replay_event(ManagerEvent::LeaderFinished(completion.reason), at_ms);
                 }
                 JournalEntry::Timeline { ref event, .. } => {
                     self.core.report.has_retained_files |= matches!(event, TimelineEvent::FilesRetained { .. });
@@ -253,6 +249,35 @@ impl<'a> JournalFollower<'a> {
         self.core.observer.on_notification(notification);
     }
 
+    fn replay_event(&mut self, event: ManagerEvent, at_ms: u64) {
+        self.leader_time_ms = Some(at_ms);
+        self.is_replaying = true;
+        self.handle_event(event);
+        self.is_replaying = false;
+    }
+
+    /// Returns when an effect happened on the leader. The local time would be that of the download.
+    ///
+    /// The follower derives some outcomes before it sees the leader's record of them, such as the cancellation of a
+    /// FAILED task's dependents. These get the time of their cause.
+    fn leader_time_of(&mut self, effect: &ManagerEffect) -> Option<u64> {
+        let task_time_ms = match effect {
+            ManagerEffect::Record(record) => {
+                let (Some(task), Some(leader_time_ms)) = (record.finished_task(), self.leader_time_ms) else {
+                    return self.leader_time_ms;
+                };
+                if self.is_replaying {
+                    self.task_finished_at_ms.insert(task, leader_time_ms);
+                }
+                Some(*self.task_finished_at_ms.entry(task).or_insert(leader_time_ms))
+            }
+            ManagerEffect::Deliver(outcome) => self.task_finished_at_ms.remove(&outcome.task),
+            ManagerEffect::Reopen { task } => self.task_finished_at_ms.remove(task),
+            _ => None,
+        };
+        task_time_ms.or(self.leader_time_ms)
+    }
+
     fn handle_event(&mut self, event: ManagerEvent) {
         self.core.push_event(event);
         self.apply_ready_effects();
@@ -268,14 +293,7 @@ impl<'a> JournalFollower<'a> {
         if let ManagerEffect::Record(ManagerRecord::ValuesAppended { first_task, values, .. }) = &effect {
             self.job_tasks[first_task.job.0 as usize].append(values);
         }
-        let at_ms = match &effect {
-            ManagerEffect::Record(
-                ManagerRecord::ResultAccepted(AcceptedResult { task, .. })
-                | ManagerRecord::TaskFinished { outcome: TaskOutcome { task, .. }, .. },
-            ) => self.task_finished_at_ms.get(task).copied(),
-            ManagerEffect::Deliver(outcome) => self.task_finished_at_ms.remove(&outcome.task),
-            _ => self.current_record_at_ms,
-        };
+        let at_ms = self.leader_time_of(&effect);
         for notification in self.core.apply_effect(effect, at_ms) {
             self.core.observer.on_notification(&notification);
         }

@@ -103,13 +103,15 @@ impl<'a> PreparedBatch<'a> {
             let job_tasks = self.jobs.iter().map(|job| job.tasks.to_job_tasks()).collect();
             let specs = self.job_specs(&committer.versions.lock().order);
             let rows = std::mem::take(&mut self.recovered.rows);
+            let task_finished_at_ms = std::mem::take(&mut self.recovered.task_finished_at_ms);
             let manager = Manager::resumed(config, self.recovered);
             let batch_core = BatchCore::new(manager, &self.host_names, self.directory, sink_thread, observer);
             let mut initial_events: Vec<ManagerEvent> =
                 (0..self.host_names.len() as u32).map(|id| ManagerEvent::HostStarting { host: HostId(id) }).collect();
             initial_events.push(ManagerEvent::Submit(specs));
             initial_events.extend(self.value_sources.iter().map(|(job, _)| ManagerEvent::Close { job: *job }));
-            let follower = JournalFollower::new(batch_core, job_tasks, committer.versions.clone(), rows);
+            let follower =
+                JournalFollower::new(batch_core, job_tasks, committer.versions.clone(), rows, task_finished_at_ms);
             let report = follower.run(initial_events, downloads, shutdown).await;
             Ok(commit_and_report_outputs(report, kernel_outputs, &committer, self.batch))
         })

@@ -86,6 +86,8 @@ pub struct RecoveredState {
     pub superseded_failures: BTreeMap<TaskId, TaskOutcome>,
     /// When the user last started or resumed the batch, in Unix milliseconds.
     pub resumed_at_ms: u64,
+    /// When each task last finished, in Unix milliseconds. Omits the tasks that have been reported as COMPLETED.
+    pub task_finished_at_ms: BTreeMap<TaskId, u64>,
     /// The warnings that hosts have sent.
     pub warnings: RecordedWarnings,
     /// The notes about the outputs of each task.
@@ -210,6 +212,7 @@ impl RecoveredState {
                 self.may_have_running_agents = !is_first_manager && (!has_released_agents || may_have_running_attempts);
             }
             JournalEntry::Manager { record, at_ms } => {
+                self.task_finished_at_ms.extend(record.finished_task().map(|task| (task, at_ms)));
                 self.schedule.apply(&record, Timestamp::from_millis(at_ms));
                 self.apply_record(record, is_synced);
             }
@@ -262,6 +265,7 @@ impl RecoveredState {
                 match &mut recovered.state {
                     RecoveredTaskState::Finished(finished) if finished.outcome.state == TaskLifecycle::Completed => {
                         recovered.state = RecoveredTaskState::Reported;
+                        self.task_finished_at_ms.remove(&task);
                         self.values.remove(&task);
                     }
                     // A failure is retained, because the task may be retried and is listed in summaries.
