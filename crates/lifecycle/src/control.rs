@@ -5,10 +5,10 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use titan_config::Error;
 use titan_config::cluster::Host;
 use titan_config::text::printable;
 use titan_config::values::combine::ValueRow;
+use titan_config::{Error, ErrorKind};
 use titan_control::client::{BatchClient, RequestDelivery};
 use titan_engine::runtime::block_on;
 use titan_engine::tasks::inputs::{self, RequiredInputs};
@@ -35,7 +35,18 @@ impl BatchHandle {
     pub fn send(&self, operation: &'static str, action: ControlAction) -> Result<(), LifecycleError> {
         let is_retry = matches!(action, ControlAction::Retry(_));
         self.with_client(operation, async |client| {
-            match client.request(&action.into(), &RequiredInputs::default()).await? {
+            let result = client.request(&action.into(), &RequiredInputs::default()).await;
+            let is_refused = result.as_ref().is_err_and(|error| error.kind == ErrorKind::Usage);
+            if is_retry
+                && is_refused
+                && self.is_detached()
+                && client.status().await.is_ok_and(|view| view.state == BatchLifecycle::Failed)
+            {
+                let (attach, resume) = (self.stored.command("attach"), self.stored.resume_command(" --retry-failed"));
+                return Err(Error::usage("the batch has finished")
+                    .with_hint(format!("download its results with: {attach}; then run: {resume}")));
+            }
+            match result? {
                 RequestDelivery::NoManager if is_retry && self.can_resume_failed_tasks() => {
                     let reason = if self.has_finished() { "it has finished" } else { "it is not running" };
                     Err(Error::usage(reason)

@@ -9,8 +9,8 @@ use titan_config::Error;
 use titan_config::text::printable;
 use titan_config::units::{parse_duration, parse_memory, parse_timeout};
 use titan_lifecycle::{
-    BatchHandle, InputVersion, RecoveryGoal, ResumeOptions, ResumeOutcome, TaskLimits, default_batch_to_resume,
-    output_paths,
+    BatchHandle, InputVersion, LifecycleError, RecoveryGoal, ResumeOptions, ResumeOutcome, TaskLimits,
+    default_batch_to_resume, output_paths,
 };
 use titan_spec::batch::output::Verbosity;
 use titan_spec::batch::{Batch, BatchKind, ProgressMode};
@@ -181,7 +181,8 @@ fn apply_overrides(batch: &mut Batch, stored: &StoredBatch, args: &ResumeArgs) -
 
 /// Explains why there is no batch to resume by default, and returns the exit code.
 ///
-/// Fails if a batch is already running. Otherwise, reports the outcome of the newest batch, if there is one.
+/// Fails if a batch is already running, or if the newest batch is detached. Otherwise, reports the outcome of the newest
+/// batch, if there is one.
 fn report_nothing_to_resume(store: &BatchStore, should_retry_failed: bool) -> Result<u8, CliError> {
     let batches = store.list();
     if let Some((owner_process, batch)) =
@@ -199,8 +200,12 @@ fn report_nothing_to_resume(store: &BatchStore, should_retry_failed: bool) -> Re
         return Ok(exit::SUCCESS);
     };
     frontend::announce_other_directory(&newest_batch);
-    Ok(EndMarker::read(&newest_batch.path)
-        .map_or(exit::SUCCESS, |end_marker| report_outcome(&frontend::batch_handle(newest_batch), &end_marker)))
+    let handle = frontend::batch_handle(newest_batch);
+    match EndMarker::read(&handle.stored.path) {
+        Some(end_marker) => Ok(report_outcome(&handle, &end_marker)),
+        None if handle.is_detached() => Err(LifecycleError::CannotResumeDetached(Box::new(handle.stored)).into()),
+        None => Ok(exit::SUCCESS),
+    }
 }
 
 /// Prints the outcome of a finished batch, and returns its exit code.
