@@ -276,6 +276,24 @@ fn resume_and_retry_explain_that_a_detached_batch_must_be_downloaded() {
 }
 
 #[test]
+fn attach_names_the_newer_batch_that_it_skips() {
+    let env = TestEnv::new();
+    env.run_titan("map --detach echo ::: old").assert_exit_code(0);
+    let old_id = latest_batch_id(&env);
+    env.run_titan("attach").assert_exit_code(0).assert_stderr_excludes("older batch");
+    let mut titan = spawn_titan(&env, &format!("$titan map -s 'touch {}; sleep 600' ::: 1", env.path("up").display()));
+    wait_until(WAIT_TIMEOUT, "the task has started", || env.path("up").exists());
+    titan.send_signal(Signal::TERM);
+    titan.wait();
+    let notice = format!("older batch {old_id}, because batch {} is not detached", latest_batch_id(&env));
+    for command in ["attach", "attach -q"] {
+        env.run_titan(command).assert_exit_code(0).assert_stderr_contains(&notice);
+    }
+    env.run_titan(&format!("attach {old_id}")).assert_exit_code(0).assert_stderr_excludes("older batch");
+    env.wait_for_cleanup();
+}
+
+#[test]
 fn cancelled_batch_results_stay_on_hosts_until_attach() {
     let _permit = BudgetPermit::acquire(3);
     let env = TestEnv::new();

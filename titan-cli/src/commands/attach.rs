@@ -19,7 +19,7 @@ use titan_control::client;
 use titan_lifecycle::BatchHandle;
 use titan_lifecycle::output_files::DIRECT_DELIVERY_MARKER;
 use titan_store::detached::DetachRecord;
-use titan_store::end_marker::BatchLifecycle;
+use titan_store::end_marker::{BatchLifecycle, EndMarker};
 use titan_store::lock::LockHolder;
 use titan_store::view::BatchView;
 use titan_store::{BatchStore, StoredBatch, lock, saved_output};
@@ -102,6 +102,9 @@ pub(super) fn run(args: &AttachArgs) -> Result<u8, CliError> {
     if args.batch.is_none() && !args.quiet {
         frontend::announce_other_directory(&batch);
     }
+    if args.batch.is_none() && args.hosts.is_empty() {
+        announce_skipped_batch(&store, &batch, args.quiet);
+    }
     if !background::is_detached(&batch) {
         let message = format!("cannot attach to batch {}: it is not detached", batch.id);
         let hint = format!(
@@ -136,6 +139,22 @@ pub(super) fn run(args: &AttachArgs) -> Result<u8, CliError> {
         should_stop: Arc::default(),
     };
     titan_engine::runtime::block_on(run_viewer(viewer))
+}
+
+/// Names the default batch if a newer one is not detached, so that old results are not mistaken for new ones. An
+/// unfinished batch may be one whose `--detach` was interrupted, which matters even with `--quiet`.
+fn announce_skipped_batch(store: &BatchStore, batch: &StoredBatch, is_quiet: bool) {
+    let mut newer_batches = store.list().into_iter().take_while(|other| other.id != batch.id);
+    let is_skipped =
+        |other: &StoredBatch| !background::is_detached(other) && (!is_quiet || EndMarker::read(&other.path).is_none());
+    if let Some(skipped) = newer_batches.find(is_skipped) {
+        stdio::print_stderr(&format!(
+            "titan: attaching to the older batch {}, because batch {} is not detached; check it with: {}",
+            batch.id,
+            skipped.id,
+            skipped.command("status")
+        ));
+    }
 }
 
 /// Downloads the results of a detached batch. Runs in a child process of the viewer, and stops when the viewer exits.
