@@ -45,6 +45,7 @@ fn damaged_journal_is_readable_and_resumes_only_on_request() {
             env.run_titan(command).assert_exit_code(0).assert_stderr_count(1, "only its intact part");
         }
         let recover_command = env.run_titan("resume").assert_exit_code(4).hint("titan resume --recover");
+        assert!(env.run_titan("status").stdout_text().contains("resume with: titan resume --recover"));
         assert_eq!(task_start_counts(&env)["1"], 1);
         let output = env.run_hint(&recover_command).assert_exit_code(0);
         output.assert_stderr_contains("any other task may run again");
