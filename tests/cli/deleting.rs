@@ -258,7 +258,7 @@ fn discard_removes_only_named_finished_batch_from_its_hosts() {
     assert_eq!(env.run_titan(&format!("clean {id}")).hint("titan clean"), hint);
     assert_eq!(count_cached(&env, "model"), 1);
 
-    env.run_hint(&hint).assert_exit_code(0);
+    assert!(env.run_hint(&hint).assert_exit_code(0).stdout_text().contains("plus the discarded results on the hosts"));
     env.wait_for_cleanup();
     assert!(!exists(&env, &id) && !env.path("out").exists());
     assert_eq!(count_cached(&env, "model"), 0);

@@ -180,10 +180,12 @@ fn remove_batch(batch: &StoredBatch, rule: RemovalRule, report: &mut CleanReport
 /// Like [`remove_batch`], for a detached batch whose results the user does not want.
 fn discard_batch(batch: &StoredBatch, report: &mut CleanReport) -> bool {
     let handle = BatchHandle::new(batch.clone(), frontend::terminal());
+    let is_adopted = DetachRecord::read(&batch.path).is_some_and(|record| record.adopted_id.is_some());
     let outcome = handle.check_discardable().and_then(|end_marker| {
         if !report.is_dry_run {
             handle.discard_results(&end_marker)?;
         }
+        report.has_discarded_results |= !is_adopted;
         Ok(end_marker.state)
     });
     let keep_reason = match outcome {

@@ -13,6 +13,8 @@ use titan_store::removal::KeepReason;
 #[derive(Default)]
 pub(super) struct CleanReport {
     pub(super) is_dry_run: bool,
+    /// Whether results were deleted from the hosts of a detached batch. Their size is unknown.
+    pub(super) has_discarded_results: bool,
     pub(super) removed_batches: Vec<RemovedBatch>,
     pub(super) kept_batches: Vec<(StoredBatch, Vec<KeepReason>)>,
     pub(super) hosts: Vec<HostCleanupResult>,
@@ -66,7 +68,8 @@ impl CleanReport {
             }
         }
         let (removed, kept) = if self.is_dry_run { ("would remove", "would keep") } else { ("removed", "kept") };
-        lines.push(format!("{removed}: {}", human_size(removed_bytes)));
+        let uncounted = if self.has_discarded_results { ", plus the discarded results on the hosts" } else { "" };
+        lines.push(format!("{removed}: {}{uncounted}", human_size(removed_bytes)));
         if !kept_lines.is_empty() {
             lines.push(format!("{kept}:"));
             lines.append(&mut kept_lines);
