@@ -265,10 +265,10 @@ fn resume_and_retry_explain_that_a_detached_batch_must_be_downloaded() {
     let _permit = BudgetPermit::acquire(3);
     let env = TestEnv::new();
     detach_failing_pipeline(&env);
-    env.run_titan("resume").assert_exit_code(2).assert_stderr_contains("it is detached");
+    env.run_titan("resume").assert_exit_code(0).assert_stderr_contains("is detached");
     env.write("go", "");
     wait_until_failed(&env);
-    env.run_titan("resume --retry-failed").assert_exit_code(2).hint("titan attach");
+    env.run_titan("resume --retry-failed").assert_exit_code(0).assert_stderr_contains("titan attach");
     let refusal = env.run_titan(&format!("retry {} a", latest_batch_id(&env))).assert_exit_code(2);
     refusal.assert_stderr_contains("titan resume --retry-failed");
     env.run_hint(&refusal.hint("titan attach")).assert_exit_code(1);

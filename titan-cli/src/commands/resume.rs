@@ -9,8 +9,8 @@ use titan_config::Error;
 use titan_config::text::printable;
 use titan_config::units::{parse_duration, parse_memory, parse_timeout};
 use titan_lifecycle::{
-    BatchHandle, InputVersion, LifecycleError, RecoveryGoal, ResumeOptions, ResumeOutcome, TaskLimits,
-    default_batch_to_resume, output_paths,
+    BatchHandle, InputVersion, RecoveryGoal, ResumeOptions, ResumeOutcome, TaskLimits, default_batch_to_resume,
+    output_paths,
 };
 use titan_spec::batch::output::Verbosity;
 use titan_spec::batch::{Batch, BatchKind, ProgressMode};
@@ -181,8 +181,7 @@ fn apply_overrides(batch: &mut Batch, stored: &StoredBatch, args: &ResumeArgs) -
 
 /// Explains why there is no batch to resume by default, and returns the exit code.
 ///
-/// Fails if a batch is already running, or if the newest batch is detached. Otherwise, reports the outcome of the newest
-/// batch, if there is one.
+/// Fails if a batch is already running. Otherwise, reports the state of the newest batch, if there is one.
 fn report_nothing_to_resume(store: &BatchStore, should_retry_failed: bool) -> Result<u8, CliError> {
     let batches = store.list();
     if let Some((owner_process, batch)) =
@@ -203,7 +202,11 @@ fn report_nothing_to_resume(store: &BatchStore, should_retry_failed: bool) -> Re
     let handle = frontend::batch_handle(newest_batch);
     match EndMarker::read(&handle.stored.path) {
         Some(end_marker) => Ok(report_outcome(&handle, &end_marker)),
-        None if handle.is_detached() => Err(LifecycleError::CannotResumeDetached(Box::new(handle.stored)).into()),
+        None if handle.is_detached() => {
+            let (id, attach) = (&handle.stored.id, handle.stored.command("attach"));
+            print_stderr(&format!("titan: no batch to resume; batch {id} is detached, so download it with: {attach}"));
+            Ok(exit::SUCCESS)
+        }
         None => Ok(exit::SUCCESS),
     }
 }

@@ -37,7 +37,7 @@ pub(super) struct LinkSample {
     pub(super) queue_delay: Duration,
     /// The round-trip time without `queue_delay`.
     pub(super) path_rtt: Duration,
-    /// False if the sender ran out of data or held it back, so that the rate says little about the link.
+    /// False if the sender ran out of data or held it back, so that the rate may be far below the capacity.
     pub(super) is_link_limited: bool,
 }
 
