@@ -78,7 +78,7 @@ fn live_page_shows_output_after_earlier_release_replaces_current_daemon() {
         kill_daemon();
         let server = LiveServer::start(&env);
         kill_daemon();
-        run_release(&env, version, "export");
+        run_release(&env, version, "export map");
         assert!(server.get("content?task=1").contains("4321"), "{version}");
         server.stop();
         assert_eq!(env.run_titan("attach").assert_exit_code(0).stdout_text(), "4321\n");

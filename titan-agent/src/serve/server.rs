@@ -89,7 +89,7 @@ pub(super) fn serve_stdio(scratch_id: &str) -> Result<AgentExitReason, ServeErro
     server.run(&inbox)
 }
 
-/// Serves the connections that bridges pass to `listener`, which is bound to `socket`. A session can extent any number of
+/// Serves the connections that bridges pass to `listener`, which is bound to `socket`. A session can span any number of
 /// them.
 pub(super) fn serve_socket(
     socket: AgentSocket,

@@ -44,8 +44,9 @@ pub struct TestBatch {
 
 impl TestBatch {
     pub(super) fn new(cluster: &TestCluster, case: &FaultCase, workload: TestWorkload) -> Self {
-        // Make the agents block each tile from number `UNBLOCKED_TASK_COUNT` on, until the gate file exists.
-        let agent_faults = format!("block:{UNBLOCKED_TASK_COUNT}..:{TEST_FILES_DIR}/go");
+        // Make the agents block each tile from number `UNBLOCKED_TASK_COUNT` on, until the gate file exists. Also
+        // slow the tiles down, because an agent starts very fast ones in bursts that exceed its slots.
+        let agent_faults = format!("slow:1,block:{UNBLOCKED_TASK_COUNT}..:{TEST_FILES_DIR}/go");
         let cluster_file = case.timeouts.apply((case.create_cluster_file)(cluster, &agent_faults));
         let cluster_file_path = cluster.write_cluster_file(&cluster_file);
         let results_path = cluster.unique_work_path("out");
