@@ -2,8 +2,8 @@
 //!
 //! The pacer keeps the link busy and its queue short, so that control messages are not stuck behind bulk data. It
 //! models the link as a queue that empties at a known rate. Each acknowledgment reports when a frame arrived. That gives
-//! the [delay in the queue](queue_delay) and the [rate](capacity), from which the pacer predicts when the link will have
-//! sent all later frames too. It sends more when that moment is about 40 ms away.
+//! the delay in the queue (`queue_delay`) and the rate (`capacity`), from which the pacer predicts when the link will
+//! have sent all later frames too. It sends more when that moment is about 40 ms away.
 //!
 //! The delay is measured against that of an empty queue, so the pacer lets the queue *drain* every ten seconds.
 //! Connections that share a link see it empty together, and from then on they drain at the same time.

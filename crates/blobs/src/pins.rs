@@ -1,6 +1,6 @@
 //! Protects the blobs that a process needs from eviction by any process.
 //!
-//! A [`PinTable`] is mirrored to a *pin file* in each store. The file is an array of [`PinKey`]s, in which zero is an
+//! A `PinTable` is mirrored to a *pin file* in each store. The file is an array of `PinKey`s, in which zero is an
 //! unused slot. Its owner keeps it locked, so the pins of a killed process do not count.
 //!
 //! An evicting process locks the store's directory before it reads the pins. A process that has added pins waits for
