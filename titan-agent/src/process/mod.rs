@@ -5,7 +5,8 @@
 //!
 //! # Layout
 //! Each module depends only on the modules listed before it.
-//! - [`stop`]: asks an attempt's thread to stop; [`tree`]: terminates all processes of a task.
+//! - [`stop`]: asks an attempt's thread to stop; [`tree`]: terminates all processes of a task;
+//!   [`leftovers`]: the grace period of processes that outlive the task's root process.
 //! - [`shell`]: extracts command names from a shell command line; [`path_search`]: looks up a program in `PATH`;
 //!   [`interpreter`]: diagnoses a missing interpreter or loader.
 //! - [`environment`]: environment variables of tasks and setup scripts; [`service`]: service replicas and endpoints.
@@ -28,6 +29,7 @@ mod environment;
 mod health_check;
 mod host_context;
 mod interpreter;
+mod leftovers;
 mod oom;
 mod outcome;
 mod output_files;

@@ -25,6 +25,7 @@ use super::attempt::CommandAttempt;
 use super::checkpoint::CheckpointThread;
 use super::disk_space::DiskSpaceWatch;
 use super::health_check::HealthCheckThread;
+use super::leftovers::GracePeriod;
 use super::outcome::{CommandRunSummary, TerminationReason, determine_outcome, shares_agents_signal, was_killed_by};
 use super::output_files::{self, SendOutputsError};
 use super::output_sink::MAX_CHUNK_BYTES;
@@ -50,11 +51,6 @@ const BACKLOG_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// How long to pause reading after one output pipe closes. A process that closes a pipe is usually exiting, and its
 /// exit ends the pause immediately.
 const PIPE_CLOSE_DELAY: Duration = Duration::from_millis(1);
-/// How long leftover processes get to exit on their own after the root process has exited.
-const LEFTOVER_GRACE_PERIOD: Duration = Duration::from_millis(50);
-/// The grace period for leftover processes that are still running or waiting for disk I/O. Exiting takes longer when
-/// all cores are loaded.
-const BUSY_LEFTOVER_GRACE_PERIOD: Duration = Duration::from_millis(500);
 /// Polling interval while waiting for leftover processes to exit.
 const LEFTOVER_POLL_INTERVAL: Duration = Duration::from_millis(2);
 /// Time reserved for sending a task's checkpoint before the host's allocation (such as a Slurm job) expires.
@@ -353,22 +349,21 @@ impl RunningCommand {
 
     /// Returns true if all processes of the task have exited. Must be called after the root process has exited.
     ///
-    /// If `allow_grace_period` is set, waits briefly for leftover processes and captures their output. Typical
-    /// leftovers are `tee` in bash's `cmd > >(tee log)`, or a cleanup helper.
+    /// If `allow_grace_period` is set, waits briefly for leftover processes and captures their output.
     fn wait_for_leftovers(
         &mut self,
         attempt: &mut CommandAttempt,
         stop_pipe: &PipeReader,
         allow_grace_period: bool,
     ) -> bool {
-        let exited_at = Instant::now();
+        let mut grace_period = GracePeriod::new(Instant::now());
         while !self.tree.processes.has_exited() {
-            let keep_waiting = match exited_at.elapsed() {
-                _ if !allow_grace_period => false,
-                elapsed if elapsed < LEFTOVER_GRACE_PERIOD => true,
-                elapsed => elapsed < BUSY_LEFTOVER_GRACE_PERIOD && self.tree.processes.is_busy(),
-            };
-            if !keep_waiting || !self.drain_pipes(attempt, stop_pipe) {
+            if !allow_grace_period {
+                return false;
+            }
+            let now = Instant::now();
+            grace_period.observe(self.tree.processes.is_busy(), now);
+            if grace_period.has_expired(now) || !self.drain_pipes(attempt, stop_pipe) {
                 return false;
             }
             std::thread::sleep(LEFTOVER_POLL_INTERVAL);
