@@ -36,7 +36,8 @@ fn memory_is_bounded_when_first_tile_finishes_last() {
     let mut process = TestProcess::spawn(env.titan_command(&args).env(titan_faults::VARIABLE, env.blocking_fault("0")));
     let mut peak_bytes_by_pid = BTreeMap::<u32, u64>::new();
     let has_exited = poll_until(std::time::Duration::from_secs(60), || {
-        let pids = env.processes().into_iter().map(|(pid, _)| pid);
+        // This leaves out the sleep inhibitor, which only some machines have.
+        let pids = env.processes().into_iter().map(|(pid, _)| pid).filter(|pid| runs_titan_executable(*pid));
         for (pid, bytes) in pids.filter_map(|pid| Some((pid, peak_rss_bytes(pid)?))) {
             peak_bytes_by_pid.insert(pid, bytes);
         }
@@ -68,4 +69,9 @@ fn peak_rss_bytes(pid: u32) -> Option<u64> {
     let status = fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
     let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:"))?;
     Some(line.trim().strip_suffix(" kB")?.parse::<u64>().ok()? << 10)
+}
+
+fn runs_titan_executable(pid: u32) -> bool {
+    let Ok(executable) = fs::read_link(format!("/proc/{pid}/exe")) else { return false };
+    executable.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(b"titan"))
 }
