@@ -44,7 +44,9 @@ fn batch_completes_when_one_daemon_restarts_as_current_build() {
         // Kill a follower's daemon (`serve`) and the process that would restart it (`supervise`). The current build then
         // restarts the daemon when it queries the status.
         let killed_pids = [daemon_pids(&env, follower, "supervise"), daemon_pids(&env, follower, "serve")].concat();
-        killed_pids.iter().for_each(|pid| send_signal(*pid, Signal::KILL));
+        for pid in &killed_pids {
+            send_signal(*pid, Signal::KILL);
+        }
         wait_for_status(&env, "the daemon has restarted", |_| {
             daemon_pids(&env, follower, "serve").iter().any(|pid| !killed_pids.contains(pid))
         });
@@ -69,7 +71,9 @@ fn live_page_shows_output_after_earlier_release_replaces_current_daemon() {
         let kill_daemon = || {
             let pids = || [daemon_pids(&env, "alpha", "supervise"), daemon_pids(&env, "alpha", "serve")].concat();
             let killed_pids = pids();
-            killed_pids.iter().for_each(|pid| send_signal(*pid, Signal::KILL));
+            for pid in &killed_pids {
+                send_signal(*pid, Signal::KILL);
+            }
             wait_until(WAIT_TIMEOUT, "the daemon is gone", || !pids().iter().any(|pid| killed_pids.contains(pid)));
         };
         run_release(&env, version, "map --detach --cluster c.toml -s 'expr {} + 4000' ::: 321");

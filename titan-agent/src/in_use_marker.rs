@@ -98,7 +98,10 @@ fn is_expired(marker: &Path) -> bool {
 }
 
 fn remove_expired_markers(cache_dir: &Path) {
-    markers(cache_dir).filter(|path| is_expired(path)).for_each(|path| _ = fs::remove_file(path));
+    for path in markers(cache_dir).filter(|path| is_expired(path)) {
+        // Another agent may have removed it first.
+        let _ = fs::remove_file(path);
+    }
 }
 
 /// Returns a text that is equal for two processes if they see each other's PIDs. It is blank where `/proc` is missing.

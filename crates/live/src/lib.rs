@@ -125,13 +125,13 @@ impl LiveReport {
     async fn content(&mut self, request: &ContentRequest) -> Value {
         self.load_outputs(request.task_id.as_deref()).await;
         let is_outdated = request.shown_version != Some(self.version);
-        let mut preview = self.preview.as_mut().filter(|_| is_outdated);
-        if let Some(preview) = &mut preview
-            && let Err(error) = preview.draw_remote_results(&mut self.reader).await
-        {
-            self.refresh_error = Some(error);
+        let mut image_version = None;
+        if is_outdated && let Some(preview) = &mut self.preview {
+            if let Err(error) = preview.draw_remote_results(&mut self.reader).await {
+                self.refresh_error = Some(error);
+            }
+            image_version = Some(preview.update(&self.reader));
         }
-        let image_version = preview.map(|preview| preview.update(&self.reader));
         let mut content = self.status();
         if let Some(image_version) = image_version {
             content["image"] = image_version.map(|version| format!("image?{version}")).into();

@@ -60,8 +60,10 @@ impl ResultFile {
     /// Opens a file and lists its attempts. Returns `None` if the file is incomplete, cannot be opened or is of a later
     /// version.
     pub(super) fn open(path: PathBuf) -> Option<(Self, ResultIndex)> {
-        let file =
-            File::open(&path).ok().filter(|_| path.extension().is_some_and(|name| name == COMPLETE_EXTENSION))?;
+        if path.extension()? != COMPLETE_EXTENSION {
+            return None;
+        }
+        let file = File::open(&path).ok()?;
         let result_file = Self { path, file };
         let mut attempts = Vec::new();
         let result = match read_range(&result_file.file, 0..MAGIC.len() as u64) {
@@ -219,8 +221,8 @@ impl AttemptReader {
             Some(StoredPart::CheckpointData(data)) => StoredChunk::CheckpointData(file.read(data)?),
             Some(StoredPart::CheckpointEnd(length_and_crc)) => StoredChunk::CheckpointEnd(length_and_crc),
             None => {
-                let whole_result =
-                    result_summary(&stored.finished.outcome_message).filter(|_| stored.first_offset == 0);
+                let is_whole = stored.first_offset == 0;
+                let whole_result = if is_whole { result_summary(&stored.finished.outcome_message) } else { None };
                 let verified = verify_crc(whole_result.map(|summary| summary.crc), self.result_crc.clone().finalize());
                 return verified.map(|()| None).map_err(|error| error_with_path(&file.path, &error));
             }

@@ -268,18 +268,18 @@ impl ResultAssembler {
         let is_partly_selected =
             referenced_result(entry).is_some_and(|(task, _)| self.selection.part_of(task.job) != ResultPart::Whole);
         let can_verify = (is_new || is_resumed) && !is_partly_selected && self.writer.received_bytes(attempt) > 0;
-        match expected_summary.filter(|_| can_verify) {
-            Some(summary) if !self.writer.finish(attempt, summary)? => {
+        if can_verify && let Some(summary) = expected_summary {
+            let is_intact = self.writer.finish(attempt, summary)?;
+            if !is_intact {
                 self.spool.discard(attempt);
-                return Err(io::Error::other(match is_resumed {
-                    true => {
-                        format!("the partial download of attempt {attempt} was damaged; attach again to repeat it")
-                    }
-                    false => format!("the result of attempt {attempt} in the replicated log is corrupt"),
+                return Err(io::Error::other(if is_resumed {
+                    format!("the partial download of attempt {attempt} was damaged; attach again to repeat it")
+                } else {
+                    format!("the result of attempt {attempt} in the replicated log is corrupt")
                 }));
             }
-            None if referenced_result(entry).is_some() => drop(self.writer.finish_unchecked(attempt)?),
-            _ => {}
+        } else if referenced_result(entry).is_some() {
+            self.writer.finish_unchecked(attempt)?;
         }
         self.discard(attempt);
         Ok(())

@@ -136,9 +136,11 @@ impl UsedFiles {
                 self.prefixes.insert(absolute(batch, &chunk.path.into_os_string().into_vec()));
             }
             // Whether an output conflicts depends on the file that is already at its path.
-            for output in files.outputs.iter().filter(|_| is_unpacked) {
-                let prefix = output.local_path(output.pattern.literal_prefix());
-                self.prefixes.insert(absolute(batch, &prefix.into_os_string().into_vec()));
+            if is_unpacked {
+                for output in &files.outputs {
+                    let prefix = output.local_path(output.pattern.literal_prefix());
+                    self.prefixes.insert(absolute(batch, &prefix.into_os_string().into_vec()));
+                }
             }
         }
     }

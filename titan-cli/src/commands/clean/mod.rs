@@ -92,7 +92,7 @@ pub(super) fn run(args: &CleanArgs) -> Result<u8, CliError> {
     for batch in batches.into_iter().filter(|_| !args.caches) {
         // These cannot be read after the removal.
         let key = batch.specification(&reject_legacy).map(|specification| retention_key(specification.secret));
-        let detach_record = DetachRecord::read(&batch.path).filter(|_| args.discard);
+        let detach_record = if args.discard { DetachRecord::read(&batch.path) } else { None };
         let hosts = match &detach_record {
             _ if !uses_hosts_of_batches => Vec::new(),
             // The machine that started the batch may still fetch its files.
