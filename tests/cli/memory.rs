@@ -37,7 +37,7 @@ fn memory_is_bounded_when_first_tile_finishes_last() {
     let mut peak_bytes_by_pid = BTreeMap::<u32, u64>::new();
     let has_exited = poll_until(std::time::Duration::from_secs(60), || {
         // This leaves out the sleep inhibitor, which only some machines have.
-        let pids = env.processes().into_iter().map(|(pid, _)| pid).filter(|pid| runs_titan_executable(*pid));
+        let pids = env.program_pids().into_iter().filter(|pid| runs_titan_executable(*pid));
         for (pid, bytes) in pids.filter_map(|pid| Some((pid, peak_rss_bytes(pid)?))) {
             peak_bytes_by_pid.insert(pid, bytes);
         }

@@ -4,6 +4,7 @@
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::process::{Command, Stdio};
+use std::time::Instant;
 
 use rustix::process::Signal;
 use titan_tests::program::titan_path;
@@ -65,8 +66,7 @@ fn ignored_sighup_stays_ignored() {
 fn local_agent_and_its_helpers_run_in_own_sessions() {
     let env = TestEnv::new();
     let mut titan = env.spawn_titan_with_faults(BLOCK_ALL_TASKS, RENDER_ARGS);
-    let spawned_pids: Vec<u32> =
-        env.processes().into_iter().map(|(pid, _)| pid).filter(|pid| *pid != titan.pid()).collect();
+    let spawned_pids: Vec<u32> = env.program_pids().into_iter().filter(|pid| *pid != titan.pid()).collect();
     assert!(!spawned_pids.is_empty());
     for spawned_pid in spawned_pids {
         let stat = fs::read_to_string(format!("/proc/{spawned_pid}/stat")).unwrap();
@@ -140,4 +140,17 @@ fn interrupted_render_leaves_no_temporary_tile_files() {
         wait_until(WAIT_TIMEOUT, "no temporary file is left", || !env.work_files().iter().any(is_temporary));
         let _ = fs::remove_dir_all(env.path("tiles"));
     }
+}
+
+#[test]
+fn task_that_is_being_started_is_not_counted_as_an_agent() {
+    let env = TestEnv::new();
+    let mut titan = TestProcess::spawn(&mut env.titan_command(&format!("map -j1 true :::{}", " x".repeat(300))));
+    // A child has the agent's environment only from its fork to its exec, so check without a pause.
+    let deadline = Instant::now() + WAIT_TIMEOUT;
+    while !titan.has_exited() && Instant::now() < deadline {
+        let agent_pids = env.agent_pids();
+        assert!(agent_pids.len() <= 1, "{agent_pids:?}");
+    }
+    titan.wait().assert_exit_code(0);
 }

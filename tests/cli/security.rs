@@ -227,7 +227,7 @@ fn bridge_pids(env: &TestEnv) -> Vec<u32> {
         let args: Vec<&[u8]> = cmdline.split(|byte| *byte == 0).collect();
         args.get(1) == Some(&&b"agent"[..]) && args.get(2).is_some_and(|arg| *arg != b"detached")
     };
-    env.processes().into_iter().map(|(pid, _)| pid).filter(is_bridge).collect()
+    env.program_pids().into_iter().filter(is_bridge).collect()
 }
 
 #[test]

@@ -102,7 +102,8 @@ fn kill_watcher(run: &mut FaultRun) {
     let host = run.host("beta");
     let mut watchers = host.processes();
     watchers.retain(|process| {
-        process.command_line().contains(AGENT_OR_WATCHER_PATTERN)
+        process.has_called_exec
+            && process.command_line().contains(AGENT_OR_WATCHER_PATTERN)
             && !process.command_line().ends_with(AGENT_COMMAND_SUFFIX)
     });
     assert_eq!(watchers.len(), 1, "expected one watcher: {watchers:?}");
@@ -113,7 +114,9 @@ fn kill_bridge(run: &mut FaultRun) {
     let host = run.host("beta");
     let mut bridges = host.processes();
     bridges.retain(|process| {
-        process.command_line().contains("/agent-") && !process.command_line().contains(AGENT_OR_WATCHER_PATTERN)
+        process.has_called_exec
+            && process.command_line().contains("/agent-")
+            && !process.command_line().contains(AGENT_OR_WATCHER_PATTERN)
     });
     assert_eq!(bridges.len(), 1, "expected one bridge: {bridges:?}");
     host.exec(&format!("kill -KILL {}", bridges[0].pid));

@@ -215,10 +215,9 @@ fn tasks_of_cancelled_job_restart_in_new_job() {
     process.wait_for_stderr("Slurm job 1 has ended (CANCELLED)");
     wait_for_starts(&slurm, 2);
     // Only the new job's agent is running. An agent's command line ends in `watched`.
-    assert_eq!(
-        login_node(&cluster).processes().iter().filter(|process| process.command_line().ends_with(" watched")).count(),
-        1
-    );
+    let mut agents = login_node(&cluster).processes();
+    agents.retain(|process| process.has_called_exec && process.command_line().ends_with(" watched"));
+    assert_eq!(agents.len(), 1, "{agents:?}");
     slurm.run_as_admin("touch /tmp/go");
     // Task 1 completed in job 2.
     assert_eq!(process.wait().assert_exit_code(0).stdout_text(), "1 2\n");

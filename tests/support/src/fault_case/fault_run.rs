@@ -203,7 +203,7 @@ impl FaultRun {
     /// Returns the agent processes on a host.
     pub fn agent_processes(&self, host_name: &str) -> Vec<ProcessInfo> {
         let mut processes = self.host(host_name).processes();
-        processes.retain(|process| process.command_line().ends_with(AGENT_COMMAND_SUFFIX));
+        processes.retain(|process| process.has_called_exec && process.command_line().ends_with(AGENT_COMMAND_SUFFIX));
         processes
     }
 

@@ -35,6 +35,7 @@ use titan_prerequisites::{require_programs, require_root, require_unshare};
 
 use crate::failure_report;
 use crate::program::titan_path;
+use crate::testbed::processes::has_called_exec;
 use crate::testbed::wait_until;
 pub use process::{ProcessOutput, TestProcess};
 
@@ -262,6 +263,13 @@ impl TestEnv {
         pids.filter_map(|pid| Some((pid, process_name_if_env_contains(pid, home_entry.as_bytes())?))).collect()
     }
 
+    /// Returns the PIDs of the [processes](Self::processes) that have called `exec`. Only these can be identified by their
+    /// executable, command line or environment: a child that is being started still has those of its parent.
+    pub fn program_pids(&self) -> Vec<u32> {
+        let pids = self.processes().into_iter().map(|(pid, _)| pid);
+        pids.filter(|pid| has_called_exec(&Path::new("/proc").join(pid.to_string()))).collect()
+    }
+
     /// Returns the PIDs of the agents in this environment, excluding the watcher process that is each agent's parent.
     pub fn agent_pids(&self) -> Vec<u32> {
         // The watcher sets this variable when it starts the agent.
@@ -269,7 +277,7 @@ impl TestEnv {
             let environ = fs::read(format!("/proc/{pid}/environ")).unwrap_or_default();
             environ.split(|byte| *byte == 0).any(|variable| variable.starts_with(b"TITAN_AGENT_WATCHED="))
         };
-        self.processes().into_iter().map(|(pid, _)| pid).filter(is_agent).collect()
+        self.program_pids().into_iter().filter(is_agent).collect()
     }
 
     /// Waits until no processes, active batches or temporary files remain.

@@ -120,7 +120,7 @@ pub fn daemon_pids(env: &TestEnv, host: &str, role: &str) -> Vec<u32> {
     // On a daemon's command line, the name of its directory is followed by its role.
     let expected_args = [daemon_dir.file_name().to_string_lossy().into_owned(), role.to_owned()];
     let is_daemon = |pid: &u32| read_proc_strings(*pid, "cmdline").windows(2).any(|pair| pair == expected_args);
-    env.processes().into_iter().map(|(pid, _)| pid).filter(is_daemon).collect()
+    env.program_pids().into_iter().filter(is_daemon).collect()
 }
 
 /// Spawns `titan attach` and waits until it has connected to a host.

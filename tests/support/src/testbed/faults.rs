@@ -81,13 +81,15 @@ impl TestHost {
         self.start_sshd();
     }
 
-    /// Signals each process whose command line contains `pattern`, except sshd, and returns those processes.
+    /// Signals each process whose command line contains `pattern`, except sshd. Returns those that have called `exec`,
+    /// so that a child which is being started does not count as a second copy of its parent.
     pub fn signal_matching(&self, pattern: &str, signal: Signal) -> Vec<ProcessInfo> {
         let mut processes = self.processes();
         processes.retain(|process| process.command_line().contains(pattern));
         for process in &processes {
             self.exec(&format!("kill -{} {}", signal.as_raw(), process.pid));
         }
+        processes.retain(|process| process.has_called_exec);
         processes
     }
 

@@ -44,7 +44,7 @@ pub mod host;
 pub mod loopback;
 mod network;
 pub mod prerequisites;
-mod processes;
+pub(crate) mod processes;
 pub mod snapshot;
 pub mod spec;
 mod temp_dir;

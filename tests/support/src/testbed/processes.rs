@@ -5,6 +5,9 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
 
+/// The flag `PF_FORKNOEXEC` in `/proc/PID/stat`.
+const FORKED_WITHOUT_EXEC: u32 = 0x40;
+
 /// The PID and command line of a running process.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ProcessInfo {
@@ -12,6 +15,8 @@ pub struct ProcessInfo {
     pub pid: u32,
     /// The command-line arguments, starting with the program name.
     pub args: Vec<String>,
+    /// If false, the process still has its parent's command line, as a task does while its agent starts it.
+    pub has_called_exec: bool,
 }
 
 impl ProcessInfo {
@@ -35,6 +40,7 @@ fn read_process(procfs_root: &Path, pid: u32, filter: &impl Fn(&Path) -> bool) -
     if !filter(&proc_dir) || read_stat_fields(&proc_dir)?.starts_with('Z') {
         return None;
     }
+    let has_called_exec = has_called_exec(&proc_dir);
     let bytes = fs::read(proc_dir.join("cmdline")).ok()?;
     let text = String::from_utf8_lossy(&bytes);
     let mut args: Vec<String> = text.trim_end_matches('\0').split('\0').map(str::to_owned).collect();
@@ -42,7 +48,17 @@ fn read_process(procfs_root: &Path, pid: u32, filter: &impl Fn(&Path) -> bool) -
     if bytes.is_empty() {
         args = vec![fs::read_to_string(proc_dir.join("comm")).ok()?.trim_end().to_owned()];
     }
-    Some(ProcessInfo { pid, args })
+    Some(ProcessInfo { pid, args, has_called_exec })
+}
+
+/// Returns true if a process exists and has called `exec` since it was forked.
+///
+/// Until then, it has the executable, command line and environment of its parent. Call this before reading any of them,
+/// because the process may call `exec` in between.
+pub(crate) fn has_called_exec(proc_dir: &Path) -> bool {
+    let fields = read_stat_fields(proc_dir).unwrap_or_default();
+    let flags = fields.split(' ').nth(6).and_then(|field| field.parse::<u32>().ok());
+    flags.is_some_and(|flags| flags & FORKED_WITHOUT_EXEC == 0)
 }
 
 /// Returns all descendants of a process in the test's PID namespace.
