@@ -4,6 +4,7 @@
 use std::fs::{File, OpenOptions};
 use std::io::{Read, Write};
 use std::os::fd::OwnedFd;
+use std::os::unix::fs::OpenOptionsExt;
 use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
@@ -35,7 +36,12 @@ impl PseudoTerminal {
         let master = openpt(OpenptFlags::RDWR | OpenptFlags::NOCTTY | close_on_exec).expect("openpt failed");
         grantpt(&master).and_then(|()| unlockpt(&master)).expect("failed to unlock the pty");
         let slave_path = ptsname(&master, Vec::new()).expect("ptsname failed");
-        let slave = OpenOptions::new().read(true).write(true).open(slave_path.to_string_lossy().as_ref());
+        // If this process leads a session, it must not acquire the terminal: closing it would hang up all tests.
+        let slave = OpenOptions::new()
+            .read(true)
+            .write(true)
+            .custom_flags(libc::O_NOCTTY)
+            .open(slave_path.to_string_lossy().as_ref());
         // macOS accepts a size only once both ends are open.
         let (columns, rows) = TERMINAL_SIZE;
         let size = Winsize { ws_row: rows, ws_col: columns, ws_xpixel: 0, ws_ypixel: 0 };
