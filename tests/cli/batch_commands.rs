@@ -11,8 +11,8 @@ use std::process::Stdio;
 
 use rustix::process::Signal;
 use titan_tests::test_env::batches::{
-    blocking_map_script, exec_command, kill_titan, latest_batch_dir, latest_batch_id, read_stdout, spawn_titan,
-    task_start_counts,
+    blocking_map_script, exec_command, kill_titan, latest_batch_dir, latest_batch_id, spawn_titan, task_start_counts,
+    wait_for_printed_tasks,
 };
 use titan_tests::test_env::{TestEnv, TestProcess, WAIT_TIMEOUT};
 use titan_tests::testbed::wait::wait_until;
@@ -188,7 +188,7 @@ fn batch_dir_option_overrides_storage_location() {
 /// order.
 fn kill_batch_and_read_state_files(env: &TestEnv) -> Vec<(PathBuf, Vec<u8>)> {
     let process = spawn_titan(env, &blocking_map_script(env, "-k --lease 0", /* unblocked_count */ 3, "::: 1 2 3 4 5"));
-    wait_until(WAIT_TIMEOUT, "three tasks have completed", || read_stdout(env).lines().count() == 3);
+    wait_for_printed_tasks(env, 3);
     kill_titan(process);
     wait_until(WAIT_TIMEOUT, "the agents have exited", || env.processes().is_empty());
     env.write("go", "");
@@ -281,7 +281,7 @@ fn unwritable_state_dir_is_reported_with_hint() {
 fn task_logs_survive_kill_and_resume() {
     let env = TestEnv::new();
     let process = spawn_titan(&env, &blocking_map_script(&env, "", /* unblocked_count */ 3, "::: 1 2 3 4 5 6"));
-    wait_until(WAIT_TIMEOUT, "three tasks have completed", || read_stdout(&env).lines().count() == 3);
+    wait_for_printed_tasks(&env, 3);
     kill_titan(process);
     env.write("go", "");
     spawn_titan(&env, "$titan resume").wait().assert_exit_code(0);

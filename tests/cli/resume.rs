@@ -12,7 +12,7 @@ use std::path::PathBuf;
 use rustix::process::Signal;
 use titan_tests::test_env::batches::{
     blocking_map_script, count_tasks_in_state, exec_command, kill_titan, latest_batch_dir, latest_batch_id,
-    read_stdout, spawn_titan, task_start_counts, task_states,
+    read_stdout, spawn_titan, task_start_counts, task_states, wait_for_printed_tasks,
 };
 use titan_tests::test_env::{TestEnv, TestProcess, WAIT_TIMEOUT};
 use titan_tests::testbed::wait::wait_until;
@@ -22,7 +22,7 @@ fn resume_after_kill_skips_completed_tasks() {
     let env = TestEnv::new();
     // Tasks 1 to 4 complete. The others block until the file `go` exists, two at a time.
     let titan = spawn_titan(&env, &blocking_map_script(&env, "-k", 4, "::: 1 2 3 4 5 6 7 8"));
-    wait_until(WAIT_TIMEOUT, "four tasks have completed", || read_stdout(&env).lines().count() == 4);
+    wait_for_printed_tasks(&env, 4);
     wait_until(WAIT_TIMEOUT, "two more tasks have started", || task_start_counts(&env).len() == 6);
     kill_titan(titan);
     let states_at_kill = task_states(&env);

@@ -8,9 +8,10 @@ use std::fs;
 use std::io::{PipeWriter, Write as _, pipe};
 
 use rustix::process::Signal;
+use titan_manager::journal::JournalEntry;
 use titan_tests::test_env::batches::{
-    blocking_map_script, count_tasks_in_state, exec_command, kill_titan, latest_batch_dir, latest_batch_id,
-    read_stdout, spawn_titan, task_start_counts, task_states,
+    blocking_map_script, count_journal_entries, count_tasks_in_state, exec_command, kill_titan, latest_batch_dir,
+    latest_batch_id, read_stdout, spawn_titan, task_start_counts, task_states, wait_for_printed_tasks,
 };
 use titan_tests::test_env::{ProcessOutput, TestEnv, TestProcess, WAIT_TIMEOUT};
 use titan_tests::testbed::wait::wait_until;
@@ -38,17 +39,30 @@ fn resume_runs_values_already_read_from_pipe() {
 }
 
 #[test]
+fn values_file_is_read_on_demand() {
+    // The limit on unfinished tasks, plus the value that waits for one of them to finish.
+    const READ_AHEAD_COUNT: usize = 10_001;
+    let env = TestEnv::new();
+    env.write("values", (1..=20_000).map(|number| format!("{number}\n")).collect::<String>());
+    let titan = spawn_titan(&env, &blocking_map_script(&env, "--lease 0", /* unblocked_count */ 0, "-a values"));
+    let read_count = || count_journal_entries(&env, |entry| matches!(entry, JournalEntry::ValuesRead { .. }));
+    wait_until(WAIT_TIMEOUT, "two tasks have started", || task_start_counts(&env).len() == 2);
+    wait_until(WAIT_TIMEOUT, "titan has read ahead", || read_count() >= READ_AHEAD_COUNT);
+    kill_titan(titan);
+    assert_eq!(read_count(), READ_AHEAD_COUNT);
+}
+
+#[test]
 fn resume_reports_changed_values_file() {
     let env = TestEnv::new();
-    let values: String = (1..=20_000).map(|number| format!("{number}\n")).collect();
-    env.write("values", &values);
+    // A resume reads the file again only if titan has not reached its end. An oversized value stops titan at line 301.
+    let values: String = (1..=300).map(|number| format!("{number}\n")).collect();
+    env.write("values", format!("{values}{}\n", "x".repeat(200_000)));
     // Tasks 1 and 2 complete, and the others block.
-    let map_script = blocking_map_script(&env, "--no-output", 2, "-a values");
-    let titan = spawn_titan(&env, &map_script);
+    let mut titan = spawn_titan(&env, &blocking_map_script(&env, "--no-output", 2, "-a values"));
+    titan.wait_for_stderr("values, line 301: ");
     wait_until(WAIT_TIMEOUT, "four tasks have started", || task_start_counts(&env).len() == 4);
     kill_titan(titan);
-    let read_value_count = task_states(&env).len();
-    assert!(read_value_count < 20_000, "values must be read on demand: {read_value_count}");
     // Change a value that titan has already read.
     env.write("values", values.replacen("\n7\n", "\n7000000\n", 1));
     env.write("go", "");
@@ -57,7 +71,8 @@ fn resume_reports_changed_values_file() {
         .assert_exit_code(2)
         .assert_stderr_contains("the input has changed: value 7 is now '7000000'");
     // The values that titan read before the change still run.
-    assert!(count_tasks_in_state(&env, "COMPLETED") >= read_value_count);
+    assert_eq!(count_tasks_in_state(&env, "COMPLETED"), 300);
+    assert_eq!(env.read_text("7.txt"), "7\n");
     env.wait_for_cleanup();
 }
 
@@ -69,15 +84,13 @@ fn resume_preserves_shuffled_order() {
         format!("echo {{}}; test {{#}} -lt 5 || while ! test -e {work_dir}/go; do sleep 0.02; done; echo > {{}}");
     let values: Vec<String> = (1..=12).map(|number| number.to_string()).collect();
     let titan = spawn_titan(&env, &format!("$titan map -k -j2 --shuf -o {{}} -s '{script}' ::: {}", values.join(" ")));
-    wait_until(WAIT_TIMEOUT, "four tasks have completed", || read_stdout(&env).lines().count() == 4);
+    wait_for_printed_tasks(&env, 4);
     kill_titan(titan);
     env.write("go", "");
     spawn_titan(&env, "$titan resume").wait().assert_exit_code(0);
     // If the resumed batch shuffled the values differently, some would run twice and others not at all.
     let mut numbers: Vec<u32> = read_stdout(&env).lines().map(|line| line.parse().unwrap()).collect();
-    assert!(numbers.len() <= 13, "at most one line may be duplicated: {numbers:?}");
     numbers.sort_unstable();
-    numbers.dedup();
     assert_eq!(numbers, (1..=12).collect::<Vec<_>>());
     env.wait_for_cleanup();
 }
@@ -87,7 +100,7 @@ fn resume_continues_results_and_joblog_without_duplicates() {
     let env = TestEnv::new();
     // Tasks 1 to 3 complete, and the others block.
     let titan = spawn_titan(&env, &blocking_map_script(&env, "--results res --joblog log", 3, "::: 1 2 3 4 5 6"));
-    wait_until(WAIT_TIMEOUT, "three tasks have completed", || read_stdout(&env).lines().count() == 3);
+    wait_for_printed_tasks(&env, 3);
     kill_titan(titan);
     // Simulate a kill in the middle of writing the results of task 4.
     env.write("res/4/stdout", "half");
@@ -121,7 +134,7 @@ fn resume_restores_env_variables_and_stdin() {
         script.replace('$', "\\$")
     );
     let titan = spawn_titan(&env, &map_script);
-    wait_until(WAIT_TIMEOUT, "the first task has completed", || read_stdout(&env).lines().count() == 2);
+    wait_for_printed_tasks(&env, 1);
     kill_titan(titan);
     // The resumed titan has neither the original stdin nor `$WORD`, so it must use the copies in the batch.
     fs::remove_file(env.path("text")).unwrap();

@@ -8,8 +8,10 @@ use std::process::Command;
 
 use rustix::process::Signal;
 use serde_json::Value;
+use titan_manager::journal::{self, JournalEntry};
 
-use super::{TestEnv, TestProcess};
+use super::{TestEnv, TestProcess, WAIT_TIMEOUT};
+use crate::testbed::wait::wait_until;
 
 /// Returns a command that runs `script`, a single shell command that starts with `$titan`. The shell execs titan, so
 /// signals reach titan directly.
@@ -50,6 +52,25 @@ pub fn task_states(env: &TestEnv) -> BTreeMap<String, String> {
 /// Returns the number of tasks in the most recent batch that are in `state`.
 pub fn count_tasks_in_state(env: &TestEnv, state: &str) -> usize {
     task_states(env).values().filter(|task_state| *task_state == state).count()
+}
+
+/// Returns the number of entries in the journal of the most recent batch that `is_counted` selects.
+pub fn count_journal_entries(env: &TestEnv, is_counted: impl Fn(&JournalEntry) -> bool) -> usize {
+    let bytes = fs::read(latest_batch_dir(env).join("journal")).unwrap();
+    let mut count = 0;
+    journal::read(&bytes, |entry, _| count += usize::from(is_counted(&entry))).unwrap();
+    count
+}
+
+/// Waits until a [`spawn_titan`] process has printed the output of `count` tasks, and has recorded that it did.
+///
+/// The output alone is not enough before a kill: a resume repeats a write that was not recorded yet.
+#[track_caller]
+pub fn wait_for_printed_tasks(env: &TestEnv, count: usize) {
+    wait_until(WAIT_TIMEOUT, "a task has printed its output", || !read_stdout(env).is_empty());
+    wait_until(WAIT_TIMEOUT, &format!("{count} tasks are recorded as printed"), || {
+        count_journal_entries(env, |entry| matches!(entry, JournalEntry::TaskReported { .. })) == count
+    });
 }
 
 /// Returns how many times each task has started, keyed by the task's input value. Tasks record a start by appending
