@@ -57,7 +57,7 @@ fn tasks_wait_while_their_service_is_silent() {
     env.write(
         "batch.toml",
         format!(
-            "[[service]]\nname = 'db'\nwhere = 'name=alpha'\nready = {{ shell = 'true' }}
+            "[[service]]\nname = 'db'\nwhere = 'name=alpha'\nready = {{ shell = 'test -s {dir}/agent' }}
              shell = 'echo $PPID > {dir}/agent; exec sleep 600'
              [[job]]\nname = 'use'\nwhere = 'name=beta'\nafter = ['db']\narray = {{ n = {{ range = [1, 20] }} }}\nretries = 2
              shell = 'echo {{n}} >> {dir}/begun; {}; test ! -e {dir}/down'",
