@@ -232,6 +232,39 @@ fn partial_line_is_discarded_when_pipe_closes_on_interrupt() {
     env.wait_for_cleanup();
 }
 
+/// Makes SIGUSR2 create the file `stalled` and stall the main thread for two seconds, like a slow disk. The parent of a
+/// `vfork` handles no signal until its child exits.
+const STALL_SOURCE: &str = r#"
+#include <fcntl.h>
+#include <signal.h>
+#include <unistd.h>
+static void stall(int signal) {
+    if (vfork() == 0) {
+        creat("stalled", 0600);
+        sleep(2);
+        _exit(0);
+    }
+}
+__attribute__((constructor)) static void install(void) { signal(SIGUSR2, stall); }
+"#;
+
+#[test]
+fn interrupted_pipe_is_incomplete_even_if_the_signal_is_handled_late() {
+    let env = TestEnv::new();
+    let library = env.build_preload_library(STALL_SOURCE);
+    let script = format!("env LD_PRELOAD={} $titan map -j2 -s 'echo {{}} >> begun; sleep 100'", library.display());
+    let (mut titan, mut writer) = spawn_with_stdin_pipe(&env, &script);
+    writer.write_all(b"1\n2\n3").unwrap();
+    wait_until(WAIT_TIMEOUT, "both tasks have started", || task_start_counts(&env).len() == 2);
+    titan.send_signal(Signal::USR2);
+    wait_until(WAIT_TIMEOUT, "titan has stalled", || env.path("stalled").exists());
+    titan.send_signal(Signal::INT);
+    drop(writer);
+    titan.wait().assert_exit_code(130).assert_stderr_contains("Titan read 2 lines, ending with '2'");
+    assert_eq!(task_states(&env).len(), 2, "a partial line must not become a task");
+    env.wait_for_cleanup();
+}
+
 #[test]
 fn piped_input_survives_kill() {
     let env = TestEnv::new();

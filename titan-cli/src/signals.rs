@@ -14,8 +14,7 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use crate::panic_hook;
 
-/// The flag that makes the signal handlers emulate the default actions. Created by the first call to
-/// [`restore_default_actions`].
+/// The flag that makes the signal handlers emulate the default actions. Created by [`register_handlers`].
 static USE_DEFAULT_ACTIONS: OnceLock<Arc<AtomicBool>> = OnceLock::new();
 
 /// Receives the shutdown signals that are not ignored.
@@ -23,10 +22,9 @@ pub(crate) struct SignalListener(Vec<(Signal, ShutdownReason)>);
 
 impl SignalListener {
     pub(crate) fn install() -> Result<Self, Error> {
+        let use_defaults = USE_DEFAULT_ACTIONS.get_or_init(register_handlers);
         let signals = handled_signals().map(|(kind, reason)| Ok((signal(kind)?, reason))).collect::<io::Result<_>>();
-        if let Some(use_defaults) = USE_DEFAULT_ACTIONS.get() {
-            use_defaults.store(false, Ordering::SeqCst);
-        }
+        use_defaults.store(false, Ordering::SeqCst);
         signals.map(Self).map_err(Error::local)
     }
 
@@ -39,12 +37,10 @@ impl SignalListener {
                 .filter_map(|(signal, reason)| signal.poll_recv(context).is_ready().then_some(*reason));
             received.next().map_or(Poll::Pending, Poll::Ready)
         });
-        let reason = tokio::select! {
+        tokio::select! {
             reason = next_signal => reason,
-            () = panic_hook::wait_for_panic() => return ShutdownReason::Bug,
-        };
-        shutdown::record_signal();
-        reason
+            () = panic_hook::wait_for_panic() => ShutdownReason::Bug,
+        }
     }
 
     /// Spawns a Tokio task that forwards signals to the returned receiver. If any thread panics, the task sends
@@ -76,13 +72,17 @@ fn handled_signals() -> impl Iterator<Item = (SignalKind, ShutdownReason)> {
 ///
 /// Tokio never removes its handlers, so the default actions are emulated.
 pub(crate) fn restore_default_actions() {
-    let register = || {
-        let use_defaults = Arc::default();
-        for (kind, _) in handled_signals() {
-            // This fails only for unknown signals.
-            let _ = signal_hook::flag::register_conditional_default(kind.as_raw_value(), Arc::clone(&use_defaults));
-        }
-        use_defaults
-    };
-    USE_DEFAULT_ACTIONS.get_or_init(register).store(true, Ordering::SeqCst);
+    USE_DEFAULT_ACTIONS.get_or_init(register_handlers).store(true, Ordering::SeqCst);
+}
+
+/// Registers the handlers that run before Tokio's. They emulate the default action while the returned flag is set, and
+/// otherwise record the signal for [`shutdown::signal_received`].
+fn register_handlers() -> Arc<AtomicBool> {
+    let use_defaults = Arc::new(AtomicBool::new(true));
+    for (kind, _) in handled_signals() {
+        // Both calls fail only for unknown signals.
+        let _ = signal_hook::flag::register_conditional_default(kind.as_raw_value(), Arc::clone(&use_defaults));
+        let _ = signal_hook::flag::register(kind.as_raw_value(), shutdown::signal_flag());
+    }
+    use_defaults
 }

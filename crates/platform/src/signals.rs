@@ -65,6 +65,13 @@ pub fn ignore_terminal_signals(command: &mut Command) {
     }
 }
 
+/// Runs the handlers of the process's pending signals on the current thread. The thread that the kernel chose for a
+/// signal may be blocked in a system call that signals do not interrupt, such as `fsync`.
+pub fn deliver_pending() {
+    // A thread that unblocks a pending signal receives it before the call returns.
+    drop(SignalMaskGuard::block_all());
+}
+
 /// Blocks all signals on the current thread, and restores the previous mask when dropped.
 pub(crate) struct SignalMaskGuard(libc::sigset_t);
 

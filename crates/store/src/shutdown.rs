@@ -2,23 +2,27 @@
 
 use std::future;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, LazyLock};
 
 use rustix::process::Signal;
 use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
 
 /// Set once this process has received a termination signal.
-static SIGNAL_RECEIVED: AtomicBool = AtomicBool::new(false);
+static SIGNAL_RECEIVED: LazyLock<Arc<AtomicBool>> = LazyLock::new(Arc::default);
 
-/// Records that this process has received a termination signal. The signal may also have killed the writer of an input
-/// pipe, so EOF on that pipe no longer proves that the input is complete.
-pub fn record_signal() {
-    SIGNAL_RECEIVED.store(true, Ordering::Relaxed);
+/// Returns the flag that the handler of a termination signal must set.
+pub fn signal_flag() -> Arc<AtomicBool> {
+    Arc::clone(&SIGNAL_RECEIVED)
 }
 
-/// Returns `true` if this process has received a termination signal.
+/// Returns `true` if this process has received a termination signal, even if no event loop has seen it yet.
+///
+/// The signal may also have killed the writer of an input pipe, so EOF on that pipe no longer proves that the input is
+/// complete.
 pub fn signal_received() -> bool {
-    SIGNAL_RECEIVED.load(Ordering::Relaxed)
+    titan_platform::signals::deliver_pending();
+    SIGNAL_RECEIVED.load(Ordering::SeqCst)
 }
 
 /// The reason for stopping a batch early: a signal or an event within the process.
