@@ -204,7 +204,7 @@ async fn run_viewer(viewer: BatchViewer) -> Result<u8, CliError> {
                 return Ok(code);
             }
             if let Some(Ok(progress)) = progress.as_ref().map(|progress| progress.try_lock()) {
-                progress.finish_after_signal(reason);
+                progress.finish();
             }
             if BatchView::load(&batch).is_ok_and(|view| view.last_exit.is_some()) {
                 stdio::print_stderr(&format!("titan: batch {} has finished; get its remaining output with: {}", batch.id, batch.command("attach")));

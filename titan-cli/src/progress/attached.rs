@@ -5,7 +5,6 @@ use titan_engine::tally::HostTally;
 use titan_manager::TaskCounts;
 use titan_store::host_status::HostStatus;
 use titan_store::progress::{BatchProgress, WorkerProgress};
-use titan_store::shutdown::ShutdownReason;
 
 use super::bars::BarRenderer;
 use super::format_total;
@@ -37,14 +36,6 @@ impl AttachedProgress {
             // `write_exclusive` erases the bars before it runs the closure.
             let _ = renderer.write_exclusive(|| ());
         }
-    }
-
-    /// Removes the bars after a signal. After Ctrl-C, also erases the `^C` that the terminal has echoed.
-    pub(crate) fn finish_after_signal(&self, reason: ShutdownReason) {
-        if let (Some(renderer), ShutdownReason::Interrupt) = (&self.renderer, reason) {
-            renderer.submit(|renderer| renderer.on_interrupt());
-        }
-        self.finish();
     }
 
     pub(crate) fn finish(&self) {

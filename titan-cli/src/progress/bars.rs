@@ -3,15 +3,16 @@
 //! For a kernel, a live preview of the image may appear above the bars. The image arrives in rectangular *patches*.
 //! Every line, even one that is only text, is an indicatif [`ProgressBar`].
 
-use std::io::Write;
 use std::time::{Duration, Instant};
 
+use console::Term;
 use indicatif::{MultiProgress, ProgressBar, ProgressDrawTarget, ProgressStyle};
 use kernels::PreviewPatch;
 use kernels::raster::Size;
 use titan_config::text::{display_width, pad_to_width, printable, truncate_to_width};
 use titan_engine::tally::HostTally;
 
+use super::bar_terminal::BarTerminal;
 use super::preview::{PreviewArea, PreviewCanvas};
 use super::renderer::{ProgressSnapshot, Renderer};
 use crate::stdio::print_stderr;
@@ -43,15 +44,7 @@ pub(crate) struct BarRenderer {
 
 impl BarRenderer {
     pub(crate) fn new(title: &str, host_count: usize, preview_area: Option<PreviewArea>) -> Self {
-        Self {
-            preview_area,
-            ..Self::with_target(
-                ProgressDrawTarget::stderr_with_hz(REFRESH_RATE_HZ),
-                terminal_height(),
-                title,
-                host_count,
-            )
-        }
+        Self { preview_area, ..Self::with_target(stderr_target(), terminal_height(), title, host_count) }
     }
 
     fn with_target(target: ProgressDrawTarget, terminal_line_count: usize, title: &str, host_count: usize) -> Self {
@@ -92,17 +85,6 @@ impl BarRenderer {
         if std::mem::take(&mut self.is_erased) {
             self.total_bar.force_draw();
         }
-    }
-
-    /// Returns the escape sequence that removes the echo of Ctrl-C, and leaves the cursor where indicatif expects it.
-    fn interrupt_sequence(&self) -> &'static str {
-        if !self.is_visible() || self.is_erased {
-            // The line above the cursor is then the user's output.
-            return "";
-        }
-        // The last bar fills its line, so the terminal echoes `^C` on a new line that indicatif does not track. The
-        // space starts that line if the signal came without an echo. Erase the line and move the cursor back up.
-        " \r\x1b[K\x1b[A"
     }
 
     fn start_drawing(&mut self) {
@@ -148,11 +130,6 @@ impl Renderer for BarRenderer {
         preview_lines.iter().zip(canvas.render_lines()).for_each(|(line, text)| line.set_message(text));
     }
 
-    fn on_interrupt(&mut self) {
-        // A closed terminal needs no cleanup.
-        let _ = write!(std::io::stderr(), "{}", self.interrupt_sequence());
-    }
-
     fn erase(&mut self) {
         self.multi_progress.set_move_cursor(false);
         if self.is_visible() {
@@ -164,8 +141,7 @@ impl Renderer for BarRenderer {
 
     fn set_hidden(&mut self, is_hidden: bool) {
         self.erase();
-        let target =
-            if is_hidden { ProgressDrawTarget::hidden() } else { ProgressDrawTarget::stderr_with_hz(REFRESH_RATE_HZ) };
+        let target = if is_hidden { ProgressDrawTarget::hidden() } else { stderr_target() };
         self.multi_progress.set_draw_target(target);
     }
 
@@ -217,6 +193,15 @@ impl Renderer for BarRenderer {
             print_stderr(&image);
         }
     }
+}
+
+/// Returns the target that draws on stderr, or a hidden one if that cannot show bars.
+fn stderr_target() -> ProgressDrawTarget {
+    if ProgressDrawTarget::stderr().is_hidden() {
+        return ProgressDrawTarget::hidden();
+    }
+    // The buffer makes each redraw a single write, which an echo does not split.
+    ProgressDrawTarget::term_like_with_hz(Box::new(BarTerminal::new(Term::buffered_stderr())), REFRESH_RATE_HZ)
 }
 
 fn format_name(name: &str) -> String {
@@ -275,7 +260,8 @@ mod tests {
 
     fn draw_bars(term: &InMemoryTerm, host_count: usize) -> BarRenderer {
         let tally = BatchTally::new((0..host_count).map(|index| format!("host{index}")));
-        let target = ProgressDrawTarget::term_like_with_hz(Box::new(term.clone()), /* refresh_rate */ u8::MAX);
+        let terminal = Box::new(BarTerminal::new(term.clone()));
+        let target = ProgressDrawTarget::term_like_with_hz(terminal, /* refresh_rate */ u8::MAX);
         let mut renderer = BarRenderer::with_target(target, usize::from(term.height()), "mandelbrot", host_count);
         renderer.started_at = Instant::now().checked_sub(FIRST_DRAW_DELAY).unwrap();
         let counts = TaskCounts { total: 16, completed: 4, running: 2, ..TaskCounts::default() };
@@ -289,19 +275,23 @@ mod tests {
     }
 
     #[test]
-    fn interrupt_removes_bars_and_keeps_task_output() {
-        for (echo, is_erased, expected) in [("^C", false, "one"), ("", false, "one"), ("^C", true, "one\ntwo\n^C")] {
-            let term = InMemoryTerm::new(24, TERMINAL_COLUMNS);
-            term.write_line("one").unwrap();
-            let mut renderer = draw_bars(&term, 2);
-            if is_erased {
+    fn echo_leaves_no_bars_and_keeps_task_output_whenever_it_occurs() {
+        for (is_erased, expected) in [(false, "one"), (true, "one\ntwo\n^C")] {
+            for redraw_count in 0..3 {
+                let term = InMemoryTerm::new(24, TERMINAL_COLUMNS);
+                term.write_line("one").unwrap();
+                let mut renderer = draw_bars(&term, 2);
+                if is_erased {
+                    renderer.erase();
+                    term.write_line("two").unwrap();
+                }
+                term.write_str("^C").unwrap();
+                for _ in 0..redraw_count {
+                    renderer.total_bar.force_draw();
+                }
                 renderer.erase();
-                term.write_line("two").unwrap();
+                assert_eq!(term.contents(), expected, "erased: {is_erased}, redraws: {redraw_count}");
             }
-            term.write_str(echo).unwrap();
-            term.write_str(renderer.interrupt_sequence()).unwrap();
-            renderer.erase();
-            assert_eq!(term.contents(), expected, "echo: '{echo}', erased: {is_erased}");
         }
     }
 

@@ -3,6 +3,7 @@
 //! This module selects a renderer and formats notifications as messages.
 //!
 //! - [`renderer`] defines the renderer trait and its thread. [`bars`] and [`plain`] implement the trait.
+//! - [`bar_terminal`] keeps the bars intact when the terminal echoes a key.
 //! - [`events`] formats notifications as JSON, and [`manager_reports`] formats the manager's reports as text.
 //! - [`preview`] and [`graphics`] draw a live preview of a kernel's image.
 //! - [`prompts`] pauses the display during SSH prompts.
@@ -11,6 +12,7 @@
 //! - [`attached`] shows progress bars for a batch that another process runs.
 
 mod attached;
+mod bar_terminal;
 mod bars;
 mod events;
 pub(crate) mod failure_examples;
@@ -39,7 +41,6 @@ use titan_proto::id::{JobId, TaskId};
 use titan_spec::batch::{Batch, BatchKind, ProgressMode};
 use titan_store::hints::format_explanation;
 use titan_store::host_status::HostStatus;
-use titan_store::shutdown::ShutdownReason;
 use titan_store::transfer_progress::{TransferProgress, describe_transfers};
 
 use crate::background;
@@ -371,9 +372,6 @@ impl BatchObserver for ProgressDisplay {
         }
         if let Notification::SessionLost { host, .. } | Notification::HostJoined { host, .. } = notification {
             self.reported_events.remove(&DedupKey::LaunchFailed(*host));
-        }
-        if let Notification::Stopping(ShutdownReason::Interrupt) = notification {
-            self.renderer.submit(|renderer| renderer.on_interrupt());
         }
         if let Some(event) =
             self.prints_json_events.then(|| events::format_notification(notification, &self.monitor.tally)).flatten()

@@ -32,8 +32,6 @@ pub(super) trait Renderer: Send {
     fn tick(&mut self, _snapshot: &ProgressSnapshot) {}
     /// Adds a patch (a rectangular region) to the live preview image.
     fn show_preview(&mut self, _patch: &PreviewPatch) {}
-    /// Called after Ctrl-C, which the terminal echoes as `^C`.
-    fn on_interrupt(&mut self) {}
     /// Erases the progress display, so that other output can be written. The next tick redraws it.
     fn erase(&mut self) {}
     /// Stops or restarts drawing.
@@ -92,12 +90,6 @@ impl Renderer for PausableRenderer {
 
     fn show_preview(&mut self, patch: &PreviewPatch) {
         self.inner.show_preview(patch);
-    }
-
-    fn on_interrupt(&mut self) {
-        if self.prompt.is_none() {
-            self.inner.on_interrupt();
-        }
     }
 
     fn erase(&mut self) {

@@ -52,6 +52,8 @@ impl PseudoTerminal {
             output: Arc::default(),
             is_closing: Arc::default(),
         };
+        // By default, Ctrl-C discards the output that the reader has not received yet.
+        terminal.set_local_mode(LocalModes::NOFLSH, true);
         terminal.spawn_reader();
         terminal
     }
@@ -96,8 +98,12 @@ impl PseudoTerminal {
 
     /// Sets whether the terminal echoes input.
     pub fn set_echo(&self, is_enabled: bool) {
+        self.set_local_mode(LocalModes::ECHO, is_enabled);
+    }
+
+    fn set_local_mode(&self, mode: LocalModes, is_enabled: bool) {
         let mut settings = tcgetattr(&self.slave).expect("tcgetattr failed");
-        settings.local_modes.set(LocalModes::ECHO, is_enabled);
+        settings.local_modes.set(mode, is_enabled);
         tcsetattr(&self.slave, OptionalActions::Now, &settings).expect("tcsetattr failed");
     }
 

@@ -65,13 +65,15 @@ impl Shell {
         self.type_line(command);
         let output = self.wait_for_output(|output| output.contains(PROMPT_DELIMITER) || is_ready(&self.render(output)));
         if !output.contains(PROMPT_DELIMITER) {
-            // Titan expects the echo, and erases its line.
+            // A user's terminal echoes the key, which must not disturb the progress bars.
             self.terminal.set_echo(true);
             self.terminal.send_input(CTRL_C);
         }
         let result = self.wait_for_prompt();
         self.terminal.set_echo(false);
-        CommandResult { screen: result.screen.replace(INTERRUPT_LINE, ""), ..result }
+        // The echo has a line of its own if the progress bars were redrawn after it.
+        let lines: Vec<&str> = result.screen.lines().filter(|line| *line != INTERRUPT_LINE).collect();
+        CommandResult { screen: lines.join("\n").replace(INTERRUPT_LINE, ""), ..result }
     }
 
     fn type_line(&mut self, line: &str) {
