@@ -3,6 +3,7 @@
 //! A completed batch that is due for removal but [protected](super::removal) is *spared*. There can be any number of
 //! those, so the store lists them in a file, and each pass examines only a sample.
 
+use std::cmp::Reverse;
 use std::collections::HashSet;
 use std::fs;
 use std::hash::{BuildHasher, RandomState};
@@ -18,7 +19,7 @@ use super::detached::DetachRecord;
 use super::end_marker::{BatchLifecycle, EndMarker};
 use super::lock::{handover_holder, lock_if_abandoned};
 use super::progress::BatchProgress;
-use super::removal::{DAY, RemovalRule, batch_age, retention};
+use super::removal::{DAY, RemovalRule, age_since, last_modified, retention};
 
 /// Maximum number of completed batches to retain, apart from spared ones.
 const MAX_COMPLETED_BATCHES: usize = 100;
@@ -79,15 +80,17 @@ fn sweep(store: &BatchStore, skipped_ids: &HashSet<&str>, options: StateOptions)
         let Ok(_lock) = lock_if_abandoned(&path) else { continue };
         remove_stale_temp_files(&path, &id);
         BatchProgress::remove(&path);
-        let age = batch_age(&path);
+        let modified_at = last_modified(&path);
+        let age = age_since(modified_at);
         match EndMarker::read(&path).map(|marker| marker.state) {
             // The next pass tries again.
             None if has_unfinished_batch_expired(&path, age) => drop(fs::remove_dir_all(&path)),
             Some(state) if age >= retention(state, options) => due_batches.push((id, state)),
-            Some(BatchLifecycle::Completed) => completed_batches.push((age, id)),
+            Some(BatchLifecycle::Completed) => completed_batches.push((Reverse(modified_at), id)),
             _ => {}
         }
     }
+    // Newest first. The ages are not comparable, because each was measured at a different time.
     completed_batches.sort();
     let excess_batches = completed_batches.into_iter().skip(MAX_COMPLETED_BATCHES);
     due_batches.extend(excess_batches.map(|(_, id)| (id, BatchLifecycle::Completed)));
@@ -126,10 +129,17 @@ mod tests {
     use crate::create_test_batch;
 
     fn create_aged_batch(store_dir: &Path, id: &str, state: Option<BatchLifecycle>, age: Duration) {
+        create_batch_modified_at(store_dir, id, state, now() - age);
+    }
+
+    #[expect(clippy::disallowed_methods, reason = "backdates file modification times")]
+    fn now() -> SystemTime {
+        SystemTime::now()
+    }
+
+    fn create_batch_modified_at(store_dir: &Path, id: &str, state: Option<BatchLifecycle>, modified_at: SystemTime) {
         let batch_dir = store_dir.join(id);
         fs::create_dir(&batch_dir).unwrap();
-        #[expect(clippy::disallowed_methods, reason = "backdates file modification times")]
-        let modified_at = SystemTime::now() - age;
         let mut files = vec![("lock", String::new()), ("journal", "x".repeat(20)), ("unfetched.json", "[]".to_owned())];
         let completion = BatchCompletion { reason: FinishReason::Done, completed: 1, failed: 0, cancelled: 0 };
         let marker_json =
@@ -165,9 +175,12 @@ mod tests {
     #[test]
     fn oldest_completed_batches_are_pruned_above_limit() {
         let temp_dir = tempfile::tempdir().unwrap();
+        let newest = now();
         for number in 0..MAX_COMPLETED_BATCHES + 5 {
-            let age = Duration::from_secs(number as u64 * 60);
-            create_aged_batch(temp_dir.path(), &format!("b{number:04}"), Some(BatchLifecycle::Completed), age);
+            // The batches are closer in age than the time that it takes to examine one.
+            let modified_at = newest - Duration::from_micros(number as u64);
+            let id = format!("b{number:04}");
+            create_batch_modified_at(temp_dir.path(), &id, Some(BatchLifecycle::Completed), modified_at);
         }
         let store = BatchStore::new(temp_dir.path());
         prune_batches(&store, StateOptions::default());

@@ -77,7 +77,8 @@ impl RemovalRule {
         }
         let Ok(lock) = lock_if_abandoned(batch_dir) else { return Err(vec![KeepReason::Running]) };
         let state = EndMarker::read(batch_dir).ok_or_else(|| vec![KeepReason::Interrupted])?.state;
-        let has_expired = |options| batch_age(batch_dir) >= retention(state, options).max(MIN_PROTECTED_RETENTION);
+        let has_expired =
+            |options| age_since(last_modified(batch_dir)) >= retention(state, options).max(MIN_PROTECTED_RETENTION);
         let reasons = match self {
             Self::Unprotected(options) if !has_expired(options) => protections(batch_dir),
             Self::Unprotected(_) | Self::Forced => Vec::new(),
@@ -108,10 +109,14 @@ pub(crate) fn retention(state: BatchLifecycle, options: StateOptions) -> Duratio
     if state == BatchLifecycle::Completed { options.keep } else { UNSUCCESSFUL_RETENTION }
 }
 
-/// Returns a batch's age, which is the time since its journal or end marker was last modified.
-pub(crate) fn batch_age(batch_dir: &Path) -> Duration {
+/// Returns when a batch's journal or end marker was last modified. The batch's age counts from then.
+pub(crate) fn last_modified(batch_dir: &Path) -> Option<SystemTime> {
     let modified_at = |file: &str| fs::metadata(batch_dir.join(file)).and_then(|metadata| metadata.modified()).ok();
-    let last_modified = modified_at(END_MARKER_FILE).max(modified_at(JOURNAL_FILE));
+    modified_at(END_MARKER_FILE).max(modified_at(JOURNAL_FILE))
+}
+
+/// Returns the time since `last_modified`, or zero if that is unknown or in the future.
+pub(crate) fn age_since(last_modified: Option<SystemTime>) -> Duration {
     #[expect(clippy::disallowed_methods, reason = "retention periods are measured in wall-clock time")]
     let now = SystemTime::now();
     last_modified.and_then(|last_modified| now.duration_since(last_modified).ok()).unwrap_or_default()
