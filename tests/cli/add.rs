@@ -176,7 +176,9 @@ fn total_includes_values_that_wait_behind_unread_file() {
     kill_titan(process);
     assert_eq!(final_total(), 25_003);
 
-    let resumed = TestProcess::spawn(&mut env.titan_command("resume"));
+    let mut resumed = TestProcess::spawn(&mut env.titan_command("resume"));
+    // Until the journal has been read, the status is the last one that the killed process published.
+    resumed.wait_for_stderr("titan: resuming batch ");
     wait_for_status(&env, "the values are counted again", |status| {
         status["tasks"]["running"] == 1
             && status["tasks"]["final_total"] == 25_003
