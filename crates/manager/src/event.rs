@@ -62,7 +62,7 @@ impl Allocation {
 #[serde(default)]
 pub struct ResourceRequest {
     /// Number of cores, named after the `--cpus` option and counted against [`WorkerCapacity::cores`]. If zero, the
-    /// task can start without a free core, but still counts as using one when other tasks request cores.
+    /// task uses one core, which it may share with the replicas of services.
     pub cpus: u32,
     /// Memory to reserve, or zero for none.
     pub memory_bytes: u64,
@@ -133,6 +133,8 @@ pub struct JobSpec {
     pub rerun: RerunPolicy,
     /// Tasks with a higher priority are scheduled first.
     pub priority: i32,
+    /// The mean duration of the tasks in an earlier run, which applies until one of them has completed.
+    pub expected_duration: Option<Duration>,
     /// Number of consecutive tasks that form a group; at least 1. Per-task dependencies apply to entire groups.
     pub group_size: u32,
     /// Jobs that this one waits for.
@@ -174,6 +176,7 @@ impl JobSpec {
             request: ResourceRequest::default(),
             rerun: RerunPolicy::Anytime,
             priority: 0,
+            expected_duration: None,
             group_size: 1,
             dependencies: Vec::new(),
             joins: KeyJoins::new(),

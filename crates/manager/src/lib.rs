@@ -8,7 +8,8 @@
 //! - [`config`], [`policy`] and [`control`]: settings, placement policies, and the user's changes to a running batch.
 //! - [`journal`] and [`saved_state`]: a batch's write-ahead log, and the scheduling state that it stores.
 //! - [`worker_session`]: validates a worker's messages against its assigned attempts.
-//! - `state`: the manager's components. Each owns its data and invariants; the modules in `manager` coordinate them.
+//! - `scheduler` and `host_health`: decide what starts where, and which hosts to avoid, from read-only views.
+//! - `state`: the other components. Each owns its data and invariants; the modules in `manager` coordinate them.
 //!
 //! | Component | Owns |
 //! |---|---|
@@ -17,7 +18,8 @@
 //! | `RetryTracker`, `Fencing` | the tasks that wait for a retry, or for an earlier attempt to stop |
 //! | `WorkerTable` | connected agents, their attempts and their placement order |
 //! | `HostTable`, `LeaseTable` | the availability of hosts, and how long their agents may run without contact |
-//! | `QuarantineTracker`, `EvidenceTable` | which hosts to avoid: for all jobs after faults, for one after failures |
+//! | `Scheduler` | the order of jobs, and the resources that waiting tasks have reserved |
+//! | `HostHealth` | which hosts to avoid: for all jobs after faults, for one after failures |
 //! | `LocalityTable` | the tasks that wait for the host that has their inputs, and the transfer rate |
 //! | `LostAttempts` | the attempts of lost workers, whose results the next agent on their host may offer |
 //! | `ServiceTable` | readiness, rolling updates and shutdown of services |
@@ -49,12 +51,14 @@
 #![forbid(unsafe_code)]
 
 mod backpressure;
+mod cluster;
 pub mod config;
 pub mod control;
 pub mod effect;
 pub mod event;
 mod evidence;
 mod explanation;
+mod host_health;
 mod id;
 mod join;
 pub mod journal;
@@ -62,6 +66,7 @@ mod manager;
 pub mod policy;
 mod resources;
 pub mod saved_state;
+mod scheduler;
 mod state;
 mod status;
 mod task_durations;

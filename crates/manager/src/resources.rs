@@ -1,5 +1,4 @@
-//! Accounts for the cores, memory, GPUs and custom resources that attempts use. Slots are counted in the `worker`
-//! module.
+//! Accounts for the slots, cores, memory, GPUs and custom resources that attempts use.
 
 use std::collections::BTreeMap;
 
@@ -13,6 +12,10 @@ pub(crate) const UNITS_PER_GPU: u64 = 1 << 30;
 /// The resources that a worker's attempts use.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct ResourceUsage {
+    /// Number of attempts that occupy a slot or wait for one.
+    pub(crate) slots: u32,
+    /// Number of cores that those attempts use beyond one each.
+    pub(crate) extra_cores: u32,
     /// Sum of the requested cores. An attempt that occupies a slot counts as at least one core.
     pub(crate) cores: u32,
     pub(crate) memory_bytes: u64,
@@ -28,6 +31,10 @@ pub(crate) struct ResourceUsage {
 
 impl ResourceUsage {
     pub(crate) fn add(&mut self, request: &ResourceRequest) {
+        if !request.is_slotless {
+            self.slots += 1;
+            self.extra_cores += request.cores() - 1;
+        }
         self.cores += request.cores();
         self.memory_bytes += request.memory_bytes;
         self.gpu_units += request.gpu_units();
@@ -39,6 +46,10 @@ impl ResourceUsage {
     }
 
     pub(crate) fn remove(&mut self, request: &ResourceRequest) {
+        if !request.is_slotless {
+            self.slots -= 1;
+            self.extra_cores -= request.cores() - 1;
+        }
         self.cores -= request.cores();
         self.memory_bytes -= request.memory_bytes;
         self.gpu_units -= request.gpu_units();
@@ -113,6 +124,23 @@ impl WorkerCapacity {
             && self.gpus.is_none_or(|gpus| request.gpu_thousandths.div_ceil(THOUSANDTHS_PER_GPU) <= gpus)
             && request.resources.iter().all(|(name, &quantity)| quantity <= self.resource_quantity(name))
             && request.constraints.iter().all(|constraint| self.matches_constraint(constraint))
+    }
+
+    /// Returns how many attempts with this request the worker could run at once.
+    pub(crate) fn concurrency(&self, request: &ResourceRequest) -> u64 {
+        if !self.satisfies(request) {
+            return 0;
+        }
+        let gpu_units = if request.gpu_thousandths > 0 { request.gpu_units() } else { 0 };
+        let built_in = [
+            (self.usable_cores().into(), request.cpus.into()),
+            (self.memory_bytes, request.memory_bytes),
+            (UNITS_PER_GPU * u64::from(self.gpus.unwrap_or(0)), gpu_units),
+        ];
+        let custom =
+            request.resources.iter().map(|(name, &quantity)| (self.resource_quantity(name).into(), quantity.into()));
+        let limits = built_in.into_iter().chain(custom).filter_map(|(total, each)| total.checked_div(each));
+        limits.fold(self.slots.into(), u64::min)
     }
 
     fn matches_constraint(&self, constraint: &LabelConstraint) -> bool {

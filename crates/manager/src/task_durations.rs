@@ -48,12 +48,18 @@ impl TaskDurations {
 
     /// Returns the number of attempts that a worker may queue per slot: one, or more if the tasks are short.
     pub(crate) fn queue_depth(&self, round_trip: Duration) -> u32 {
+        self.queue_depth_within(TARGET_QUEUE_TIME, round_trip).max(1)
+    }
+
+    /// Returns the number of attempts to queue per slot if they may delay other tasks by `max_delay`, apart from round
+    /// trips. This is zero unless the tasks are known to be short.
+    pub(crate) fn queue_depth_within(&self, max_delay: Duration, round_trip: Duration) -> u32 {
         if self.samples.len() < MIN_SAMPLES {
-            return 1;
+            return 0;
         }
-        let queue_time = TARGET_QUEUE_TIME + round_trip * QUEUED_ROUND_TRIPS;
+        let queue_time = TARGET_QUEUE_TIME.min(max_delay) + round_trip * QUEUED_ROUND_TRIPS;
         let depth = queue_time.as_micros() / self.moving_average.as_micros().max(1);
-        u32::try_from(depth).unwrap_or(MAX_QUEUE_DEPTH).clamp(1, MAX_QUEUE_DEPTH)
+        depth.min(MAX_QUEUE_DEPTH.into()) as u32
     }
 
     /// Returns true if the tasks are so short that even a nearby worker queues several per slot.

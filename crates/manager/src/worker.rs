@@ -43,6 +43,9 @@ pub(crate) struct Worker {
     pub(crate) last_seen: Timestamp,
     /// The round-trip time of the worker's connection, or zero if it is short or unknown.
     pub(crate) round_trip: Duration,
+    /// Moving average of the time for which an attempt that was not queued occupies its slot without running, because
+    /// of round trips and transfers. `None` until an attempt has completed.
+    pub(crate) slot_idle_time: Option<Duration>,
     /// All attempts that the worker may still hold, including cancelled ones.
     pub(crate) attempts: BTreeSet<AttemptId>,
     /// Number of recalls (requests to give back a queued attempt) that the worker has not answered yet.
@@ -79,6 +82,7 @@ impl Worker {
             liveness: Liveness::Healthy,
             last_seen: now,
             round_trip: Duration::ZERO,
+            slot_idle_time: None,
             attempts: BTreeSet::new(),
             pending_recalls: 0,
             usage: ResourceUsage::default(),
@@ -93,13 +97,22 @@ impl Worker {
         self.liveness == Liveness::Healthy
     }
 
+    pub(crate) fn newest_attempt(&self) -> Option<AttemptId> {
+        self.attempts.last().copied()
+    }
+
     /// Returns the number of assigned attempts that need a slot, whether running or queued.
     pub(crate) fn assigned_count(&self) -> u32 {
         self.attempts.len() as u32 - self.usage.slotless_attempt_count
     }
 
+    /// Returns the number of slots that have a core, which attempts with several cores reduce.
+    fn slots_with_core(&self, usage: &ResourceUsage) -> u32 {
+        self.usable_slots.min(self.capacity.usable_cores().saturating_sub(usage.extra_cores))
+    }
+
     pub(crate) fn free_slots(&self) -> u32 {
-        self.usable_slots.saturating_sub(self.assigned_count())
+        self.slots_with_core(&self.usage).saturating_sub(self.assigned_count())
     }
 
     /// Returns the number of attempts in excess of the usable slots.
@@ -123,28 +136,36 @@ impl Worker {
     /// the number of slots.
     pub(crate) fn can_accept_attempt(&self, max_queued: u32, max_queued_per_slot: u32) -> bool {
         let slots = self.usable_slots;
+        // An agent counts only slots, so it would start a queued attempt without a core.
+        if self.slots_with_core(&self.usage) < slots {
+            return self.free_slots() > 0;
+        }
         let queue_limit = slots.saturating_mul(max_queued_per_slot).min(MAX_QUEUED_ATTEMPTS.max(slots));
         self.assigned_count() < slots + max_queued.min(queue_limit)
     }
 
-    /// Returns true if the requested resources are currently free. Slots are not checked.
-    pub(crate) fn has_free_resources(&self, request: &ResourceRequest) -> bool {
-        let usage = &self.usage;
+    /// Returns true if a slot and the requested resources are free under this usage.
+    pub(crate) fn has_room(&self, usage: &ResourceUsage, request: &ResourceRequest) -> bool {
+        usage.slots < self.slots_with_core(usage) && self.has_free_resources(usage, request)
+    }
+
+    /// Like [`Self::has_room`], but slots are not checked.
+    pub(crate) fn has_free_resources(&self, usage: &ResourceUsage, request: &ResourceRequest) -> bool {
         let capacity = &self.capacity;
         let has_cores = request.cpus == 0 || usage.cores.saturating_add(request.cpus) <= capacity.usable_cores();
         let has_resource = |name: &str, quantity: u32| {
             quantity == 0 || usage.resource_quantity(name).saturating_add(quantity) <= capacity.resource_quantity(name)
         };
         has_cores
-            && self.has_free_gpus(request)
-            && usage.memory_bytes.saturating_add(request.memory_bytes) <= capacity.memory_bytes
+            && self.has_free_gpus(usage, request)
+            && request.memory_bytes <= capacity.memory_bytes.saturating_sub(usage.memory_bytes)
             && request.resources.iter().all(|(name, &quantity)| has_resource(name, quantity))
     }
 
-    pub(crate) fn has_free_gpus(&self, request: &ResourceRequest) -> bool {
+    pub(crate) fn has_free_gpus(&self, usage: &ResourceUsage, request: &ResourceRequest) -> bool {
         let available_gpus = self.capacity.gpus.unwrap_or(0).saturating_sub(self.occupied_gpus.0);
         request.gpu_thousandths == 0
-            || self.usage.gpu_units + request.gpu_units() <= UNITS_PER_GPU * u64::from(available_gpus)
+            || usage.gpu_units + request.gpu_units() <= UNITS_PER_GPU * u64::from(available_gpus)
     }
 
     /// Returns true if a task with this request may be queued on the worker. The agent starts a queued task as soon as
@@ -169,6 +190,8 @@ pub(crate) struct AssignedAttempt {
     pub(crate) task: TaskId,
     pub(crate) worker: WorkerId,
     pub(crate) phase: AttemptPhase,
+    /// Time at which the attempt got a free slot, if it counts toward [`Worker::slot_idle_time`].
+    pub(crate) slot_free_at: Option<Timestamp>,
     /// Time at which the worker reported the attempt as started.
     pub(crate) started_at: Option<Timestamp>,
     /// Time for which the attempt has been running while the manager's machine was asleep, and its clock had stopped.

@@ -167,6 +167,7 @@ impl Manager {
             worker,
             phase,
             started_at,
+            slot_free_at: None,
             uncounted_time: Duration::ZERO,
             has_exited,
             is_sending_result: false,

@@ -109,12 +109,12 @@ impl Manager {
         Some((allocation.remaining_time?, allocation.time_limit_label.clone()))
     }
 
-    /// Returns true if an attempt has been running for at least half of the time that its worker had left when it
-    /// joined. Always returns false for a service replica.
-    pub(super) fn ran_for_half_of_allocation(&self, time_left_at_join: Duration, attempt: &AssignedAttempt) -> bool {
+    /// Returns the label of a worker's time limit if an attempt may need more time than that: the allocation has expired,
+    /// and the attempt has run for at least half of it. Always returns `None` for a service replica.
+    pub(super) fn exceeded_time_limit(&self, worker: &Worker, attempt: &AssignedAttempt) -> Option<String> {
+        let (time_left_at_join, label) = self.expired_allocation(worker)?;
         let elapsed = attempt.started_at.map_or(Duration::ZERO, |started_at| self.now.since(started_at));
-        attempt.phase == AttemptPhase::Running
-            && !self.services.contains(attempt.task.job)
-            && elapsed * 2 >= time_left_at_join
+        let is_running_task = attempt.phase == AttemptPhase::Running && !self.services.contains(attempt.task.job);
+        (is_running_task && elapsed * 2 >= time_left_at_join).then_some(label)
     }
 }

@@ -49,17 +49,11 @@ impl Manager {
         if !self.has_draining_hosts() {
             self.services.finish_moving();
         }
-        self.recall_queued_attempts(Self::is_draining);
+        self.recall_queued_attempts(|manager, host| manager.cluster().is_draining(host));
     }
 
     fn has_draining_hosts(&self) -> bool {
         !self.hosts.draining().is_empty() || !self.controls.drained_hosts.is_empty() || !self.hosts.retired().is_empty()
-    }
-
-    pub(super) fn is_draining(&self, host: HostId) -> bool {
-        self.hosts.draining().contains(&host)
-            || self.controls.drained_hosts.contains(&host)
-            || self.hosts.retired().contains(&host)
     }
 
     /// Returns true if the tasks of a job must not start, because a service that they use is moving.
@@ -98,7 +92,7 @@ impl Manager {
     }
 
     fn healthy_draining_workers(&self) -> impl Iterator<Item = &Worker> {
-        self.workers.values().filter(|worker| worker.is_healthy() && self.is_draining(worker.host))
+        self.workers.values().filter(|worker| worker.is_healthy() && self.cluster().is_draining(worker.host))
     }
 
     /// Returns the replica attempts on draining hosts, except those of services that are stateful or shutting down.

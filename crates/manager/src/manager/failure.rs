@@ -43,8 +43,7 @@ impl Manager {
         let is_repeated_setup_failure =
             cause == FailureCause::Setup && self.jobs[task.job].excluded_hosts.contains_key(&host);
         self.jobs.remove_attempt(task, attempt);
-        let run_time = attempt_info.process.map_or(Duration::ZERO, |process| Duration::from_micros(process.wall_us));
-        self.evidence.record_failure(task.job, host, reason, is_task_fault, run_time, self.now);
+        self.host_health.record_failure(attempt_info, reason, is_task_fault, self.now);
         let (report, final_error) = if is_task_fault {
             self.record_task_failure(attempt_info, reason)
         } else {
@@ -121,8 +120,8 @@ impl Manager {
     /// Returns true if another host can run the task, or is still starting and may be able to.
     fn has_alternative_host(&self, task: TaskId, host: HostId) -> bool {
         let is_alternative = |other: HostId| other != host && !self.controls.drained_hosts.contains(&other);
-        self.hosts.starting().any(|other| is_alternative(other) && !self.is_excluded(task, other))
-            || self.workers.values().any(|worker| is_alternative(worker.host) && self.can_run(task, worker))
+        self.hosts.starting().any(|other| is_alternative(other) && !self.cluster().is_excluded(task, other))
+            || self.workers.values().any(|worker| is_alternative(worker.host) && self.cluster().can_run(task, worker))
     }
 
     /// Permanently excludes a host for a task, or for the entire job if its setup failed. Returns the report, and the

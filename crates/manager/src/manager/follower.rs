@@ -89,6 +89,7 @@ impl Manager {
         } = &record
         {
             let run_time = Duration::from_micros(summary.map_or(0, |summary| summary.run_time_us));
+            self.jobs.record_run_time(task.job, run_time);
             let attempt_and_host = attempt.zip(*host);
             let report = attempt_and_host.map(|(attempt, host)| ManagerReport::Completed {
                 task,

@@ -159,7 +159,7 @@ impl Manager {
         if self.hosts.is_empty() || self.jobs.is_empty() {
             return false;
         }
-        let lacks_worker = |task: TaskId| !self.workers.values().any(|worker| self.can_run(task, worker));
+        let lacks_worker = |task: TaskId| !self.workers.values().any(|worker| self.cluster().can_run(task, worker));
         let is_missing_replica =
             |task: &TaskId| self.services.contains(task.job) && !self.services.is_up(task.job) && lacks_worker(*task);
         let may_make_progress =

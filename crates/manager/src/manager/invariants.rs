@@ -18,7 +18,7 @@ impl Manager {
         self.check_attempts();
         self.check_workers();
         self.jobs.ids().flat_map(|job| self.jobs.tasks(job)).for_each(|task| self.check_task(task));
-        for (host, _) in self.quarantines.quarantined_hosts() {
+        for (host, _) in self.host_health.quarantined_hosts() {
             assert!(!self.is_host_needed(host), "{host:?} is quarantined, but is the best host for a queued task");
         }
         for &(_, task) in self.retries.delayed() {
@@ -61,7 +61,7 @@ impl Manager {
             assert!(!is_live || !is_excluded, "{} is assigned to the excluded host {host:?}", assignment.task);
             let is_queued_on_worker =
                 assignment.phase == AttemptPhase::Scheduled && !self.services.contains(assignment.task.job);
-            assert!(!is_queued_on_worker || !self.is_draining(host), "{id} is queued on a draining host");
+            assert!(!is_queued_on_worker || !self.cluster().is_draining(host), "{id} is queued on a draining host");
             assert!(!is_queued_on_worker || !self.controls.is_paused, "{id} is queued although the batch is paused");
             assert!(
                 !is_queued_on_worker || !self.uses_moving_service(assignment.task.job),

@@ -50,7 +50,7 @@ impl Manager {
         let better_hosts = cached_bytes.iter().filter(|&(&host, &bytes)| {
             bytes.saturating_sub(own_bytes) >= MIN_TRANSFER_BYTES
                 && Some(host) != failed_host
-                && self.worker_on(host).is_some_and(&is_suitable)
+                && self.cluster().worker_on(host).is_some_and(&is_suitable)
         });
         let (host, _) = better_hosts.min_by_key(|(_, bytes)| Reverse(**bytes))?;
         (self.locality.len() < self.total_slots() + MAX_EXTRA_PREFERENCES).then_some(*host)
@@ -59,8 +59,9 @@ impl Manager {
     /// Returns true if a task does not accept `worker` yet, because it waits for a host that has more of its inputs.
     pub(super) fn waits_for_preferred_host(&self, task: TaskId, worker: &Worker) -> bool {
         self.locality.get(task).is_some_and(|preference| {
-            let is_usable = |best: &Worker| self.accepts_tasks(best) && self.can_run(task, best);
-            self.now < preference.deadline(worker.host) && self.worker_on(preference.best_host).is_some_and(is_usable)
+            let is_usable = |best: &Worker| self.accepts_tasks(best) && self.cluster().can_run(task, best);
+            self.now < preference.deadline(worker.host)
+                && self.cluster().worker_on(preference.best_host).is_some_and(is_usable)
         })
     }
 }

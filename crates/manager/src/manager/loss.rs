@@ -45,6 +45,15 @@ impl WorkerLoss {
     }
 }
 
+/// What happens to a task that has lost an attempt.
+#[derive(Debug)]
+enum LossResponse {
+    /// The task waits until the attempt is known to have stopped, or until its result is offered.
+    Hold,
+    Reschedule,
+    Fail(String),
+}
+
 impl Manager {
     /// Handles the loss of a worker's session. `is_dead` is true if all of the worker's attempts are known to have
     /// exited.
@@ -95,30 +104,25 @@ impl Manager {
         self.queue.request_schedulability_check();
         let mut requeued_count = 0;
         let mut tasks_to_hold = BTreeSet::new();
-        let expired_allocation = self.expired_allocation(&lost_worker);
         for &attempt in &lost_worker.attempts {
-            // Set if the attempt may need more time than an allocation offers. Its task fails if this happens
-            // repeatedly.
-            let exceeded_allocation = expired_allocation.as_ref().filter(|(time_left_at_join, _)| {
-                self.ran_for_half_of_allocation(*time_left_at_join, self.workers.attempt(attempt))
-            });
-            let AssignedAttempt { task, phase, .. } = *self.workers.attempt(attempt);
-            match (self.on_attempt_lost(attempt, host, loss), exceeded_allocation) {
-                (Some(task), Some((_, limit_label)))
-                    if self.retries.record_allocation_expiry(task) && self.jobs.is_pending(task) =>
-                {
-                    let reason = format!("the task takes longer than the allocation allows ({limit_label})");
-                    self.fail_task(task, reason, None);
+            let assignment @ AssignedAttempt { task, phase, .. } = *self.workers.attempt(attempt);
+            let exceeded_limit = self.exceeded_time_limit(&lost_worker, &assignment);
+            let needs_response = self.on_attempt_lost(attempt, host, loss);
+            if needs_response {
+                if exceeded_limit.is_some() {
+                    self.retries.record_allocation_expiry(task);
                 }
-                (Some(task), _) if loss.may_be_running() && self.must_hold(task) => drop(tasks_to_hold.insert(task)),
-                (Some(task), _) if loss == WorkerLoss::Replaced && self.may_recover(task, attempt, host) => {
-                    tasks_to_hold.insert(task);
+                let is_recoverable = self.lost_attempts.contains(task, attempt, host);
+                match self.loss_response(task, loss, is_recoverable, exceeded_limit) {
+                    LossResponse::Hold => {
+                        tasks_to_hold.insert(task);
+                    }
+                    LossResponse::Reschedule => {
+                        self.reschedule(task);
+                        requeued_count += 1;
+                    }
+                    LossResponse::Fail(reason) => self.fail_task(task, reason, None),
                 }
-                (Some(task), _) => {
-                    self.reschedule(task);
-                    requeued_count += 1;
-                }
-                (None, _) => {}
             }
             if phase == AttemptPhase::Running {
                 self.save_retry_state(task);
@@ -144,70 +148,93 @@ impl Manager {
         Some(lost_worker)
     }
 
-    fn may_recover(&self, task: TaskId, attempt: AttemptId, host: HostId) -> bool {
-        self.lost_attempts.contains(task, attempt, host) && !self.is_stopping()
+    /// Decides what happens to a task. `exceeded_limit` is the time limit of the allocation that its attempt outlasted.
+    fn loss_response(
+        &self,
+        task: TaskId,
+        loss: WorkerLoss,
+        is_recoverable: bool,
+        exceeded_limit: Option<String>,
+    ) -> LossResponse {
+        let has_expired_too_often = self.retries.has_expired_too_often(task) && self.jobs.is_pending(task);
+        if has_expired_too_often && let Some(limit) = exceeded_limit {
+            return LossResponse::Fail(format!("the task takes longer than the allocation allows ({limit})"));
+        }
+        let could_overlap = loss.may_be_running() && self.must_hold(task);
+        let expects_result = loss == WorkerLoss::Replaced && is_recoverable && !self.is_stopping();
+        if could_overlap || expects_result { LossResponse::Hold } else { LossResponse::Reschedule }
     }
 
-    /// Handles an attempt that was lost with its worker. Returns the task if it needs rescheduling.
+    /// Removes an attempt that was lost with its worker.
     ///
-    /// Returns `None` if the loss fails or suspends the task, or if the attempt was already cancelled and the task was
+    /// Returns false if the loss fails or suspends the task, or if the attempt was already cancelled and the task was
     /// not waiting for it to stop.
-    fn on_attempt_lost(&mut self, attempt: AttemptId, host: HostId, loss: WorkerLoss) -> Option<TaskId> {
+    fn on_attempt_lost(&mut self, attempt: AttemptId, host: HostId, loss: WorkerLoss) -> bool {
         let AssignedAttempt { task, phase, has_exited, .. } = self.release_attempt(attempt);
-        if phase.is_live() {
-            self.jobs.remove_attempt(task, attempt);
+        if !phase.is_live() {
+            self.discard_unrecoverable_attempt(attempt, loss);
+            return self.fencing.remove_stopping_attempt(task, attempt);
         }
+        self.jobs.remove_attempt(task, attempt);
         let was_running = phase == AttemptPhase::Running;
-        let may_be_managers_fault = self.may_be_managers_fault(loss, |worker| self.can_run(task, worker));
-        let is_recoverable = loss != WorkerLoss::Dead
-            && phase.is_live()
-            && self.jobs.is_pending(task)
-            && !self.services.contains(task.job);
+        let may_be_managers_fault = self.may_be_managers_fault(loss, |worker| self.cluster().can_run(task, worker));
+        let is_recoverable =
+            loss != WorkerLoss::Dead && self.jobs.is_pending(task) && !self.services.contains(task.job);
         if is_recoverable {
-            let lost_attempt = LostAttempt { attempt, host, was_running, may_be_managers_fault };
             if loss == WorkerLoss::TimedOut && may_be_managers_fault {
                 self.lost_attempts.record_cut_off(host, [task]);
             }
-            let previous = self.lost_attempts.insert(task, lost_attempt);
+            let previous =
+                self.lost_attempts.insert(task, LostAttempt { attempt, host, was_running, may_be_managers_fault });
             self.effects.extend(previous.map(|LostAttempt { attempt, .. }| ManagerEffect::DiscardResult { attempt }));
         } else {
-            if !loss.may_be_running() {
-                self.record_attempt_dropped(attempt);
-            }
-            self.effects.push(ManagerEffect::DiscardResult { attempt });
-        }
-        if !phase.is_live() {
-            return self.fencing.remove_stopping_attempt(task, attempt).then_some(task);
+            self.discard_unrecoverable_attempt(attempt, loss);
         }
         if was_running || has_exited {
             self.record_unknown_effects(task);
         }
-        self.survives_loss(task, host, was_running && !may_be_managers_fault).then_some(task)
+        self.count_loss(task, host, was_running && !may_be_managers_fault);
+        let Some(reason) = self.fatal_loss_reason(task) else { return true };
+        self.fail_or_suspend(task, reason);
+        false
     }
 
-    /// Counts the loss of an attempt if it `is_crash`. Returns false if the loss fails or suspends the task.
-    fn survives_loss(&mut self, task: TaskId, host: HostId, is_crash: bool) -> bool {
+    fn discard_unrecoverable_attempt(&mut self, attempt: AttemptId, loss: WorkerLoss) {
+        if !loss.may_be_running() {
+            self.record_attempt_dropped(attempt);
+        }
+        self.effects.push(ManagerEffect::DiscardResult { attempt });
+    }
+
+    /// Counts the loss of an attempt if it `is_crash`.
+    fn count_loss(&mut self, task: TaskId, host: HostId, is_crash: bool) {
         self.jobs[task].losses += u32::from(is_crash);
-        let losses = self.jobs[task].losses;
         // A single loss may be a network problem, so only repeated losses move the task to another host.
-        if losses >= AVOID_HOST_AFTER_LOSSES {
+        if self.jobs[task].losses >= AVOID_HOST_AFTER_LOSSES {
             self.retries.avoid_host(task, host);
         }
-        // A replica of a retired service does not restart, so any output files that it had yet to send are lost.
-        let has_lost_outputs = self.services.is_retired(task.job) && self.jobs[task.job].spec.commits_outputs;
-        if (losses < self.config.crash_limit && !has_lost_outputs) || !self.jobs.is_pending(task) {
-            return true;
+    }
+
+    /// Returns why a task that has just lost an attempt must not run again, if so.
+    fn fatal_loss_reason(&self, task: TaskId) -> Option<String> {
+        if !self.jobs.is_pending(task) {
+            return None;
         }
+        // A replica of a retired service does not restart, so any output files that it had yet to send are lost.
+        if self.services.is_retired(task.job) && self.jobs[task.job].spec.commits_outputs {
+            return Some(OUTPUTS_LOST_REASON.to_owned());
+        }
+        let losses = self.jobs[task].losses;
         let noun = if losses == 1 { "attempt" } else { "attempts" };
-        let reason = match has_lost_outputs {
-            true => OUTPUTS_LOST_REASON.to_owned(),
-            false => format!("the task lost its agent on {losses} {noun}"),
-        };
-        if !self.try_suspend_replica(task, &reason) {
+        (losses >= self.config.crash_limit).then(|| format!("the task lost its agent on {losses} {noun}"))
+    }
+
+    fn fail_or_suspend(&mut self, task: TaskId, reason: String) {
+        let is_suspended = self.try_suspend_replica(task, &reason);
+        if !is_suspended {
             self.services.record_permanent_failure(task, &reason);
             self.fail_task(task, reason, None);
         }
-        false
     }
 
     /// Gives up the lost attempts that a host has not offered. An agent that exits in an orderly way stores all of its
@@ -223,7 +250,10 @@ impl Manager {
                 has_crashed = true;
                 let was_queued = self.queue.contains(task);
                 self.queue.remove(task);
-                if self.survives_loss(task, host, /* is_crash */ true) && was_queued {
+                self.count_loss(task, host, /* is_crash */ true);
+                if let Some(reason) = self.fatal_loss_reason(task) {
+                    self.fail_or_suspend(task, reason);
+                } else if was_queued {
                     self.enqueue_or_delay(task);
                 }
                 self.save_retry_state(task);
@@ -263,7 +293,10 @@ impl Manager {
             self.record_unknown_effects(task);
             self.effects.push(ManagerEffect::Report(ManagerReport::AttemptLost { task, host }));
         }
-        if self.survives_loss(task, host, has_run) {
+        self.count_loss(task, host, has_run);
+        if let Some(reason) = self.fatal_loss_reason(task) {
+            self.fail_or_suspend(task, reason);
+        } else {
             self.reschedule(task);
             self.save_retry_state(task);
         }

@@ -5,10 +5,11 @@
 
 mod adoption;
 mod allocations;
-mod avoidance;
+mod bad_hosts;
 mod commit;
 mod control;
 mod drain;
+mod eligibility;
 mod failure;
 mod follower;
 mod health;
@@ -21,7 +22,6 @@ mod loss;
 mod outage;
 mod outcome;
 mod placement;
-mod quarantine;
 mod recovery;
 mod reopen;
 mod replacement;
@@ -35,11 +35,13 @@ mod view;
 
 use titan_proto::time::Timestamp;
 
+use crate::cluster::ClusterView;
 use crate::config::ManagerConfig;
 use crate::control::ControlState;
 use crate::effect::ManagerEffect;
 use crate::event::ManagerEvent;
-use crate::evidence::EvidenceTable;
+use crate::host_health::HostHealth;
+use crate::scheduler::Scheduler;
 use crate::state::admission::AdmissionControl;
 use crate::state::fencing::Fencing;
 use crate::state::hosts::HostTable;
@@ -47,7 +49,6 @@ use crate::state::jobs::JobTable;
 use crate::state::leases::LeaseTable;
 use crate::state::locality::LocalityTable;
 use crate::state::lost_attempts::LostAttempts;
-use crate::state::quarantines::QuarantineTracker;
 use crate::state::queue::TaskQueue;
 use crate::state::recovery::RecoveryTracker;
 use crate::state::retries::RetryTracker;
@@ -68,6 +69,7 @@ pub struct Manager {
     effects: Vec<ManagerEffect>,
     jobs: JobTable,
     queue: TaskQueue,
+    scheduler: Scheduler,
     /// Decides whether any task may start, regardless of its worker.
     admission: AdmissionControl,
     retries: RetryTracker,
@@ -77,9 +79,7 @@ pub struct Manager {
     hosts: HostTable,
     leases: LeaseTable,
     lost_attempts: LostAttempts,
-    quarantines: QuarantineTracker,
-    /// How the tasks of each job have fared on each host.
-    evidence: EvidenceTable,
+    host_health: HostHealth,
     locality: LocalityTable,
     services: ServiceTable,
     /// The changes that the user has made to the running batch, such as pausing it.
@@ -92,7 +92,12 @@ pub struct Manager {
 impl Manager {
     /// Creates a manager for a new batch.
     pub fn new(config: ManagerConfig) -> Self {
-        Self { workers: WorkerTable::new(config.policy), config, ..Self::default() }
+        Self {
+            workers: WorkerTable::new(config.policy),
+            host_health: HostHealth::new(config.quarantine_duration),
+            config,
+            ..Self::default()
+        }
     }
 
     /// Handles an event and appends the resulting effects to `effects`, in order.
@@ -132,12 +137,19 @@ impl Manager {
         *effects = std::mem::take(&mut self.effects);
     }
 
+    fn cluster(&self) -> ClusterView<'_> {
+        let Self { now, jobs, retries, workers, hosts, controls, .. } = self;
+        ClusterView { now: *now, jobs, retries, workers, hosts, controls }
+    }
+
     fn dispatch(&mut self, event: ManagerEvent) {
         match event {
             ManagerEvent::Submit(specs) => {
                 // A resumed batch submits its jobs again. For a new batch, there is nothing to restore.
                 self.restore_batch_state();
-                specs.into_iter().for_each(|spec| self.on_submit(spec));
+                for spec in specs {
+                    self.on_submit(spec);
+                }
             }
             ManagerEvent::Grow { job, new_task_count } => self.on_grow(job, new_task_count),
             ManagerEvent::Close { job } => self.on_close(job),

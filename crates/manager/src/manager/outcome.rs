@@ -143,7 +143,7 @@ impl Manager {
         if assignment.is_some() {
             self.release_attempt(attempt);
         }
-        if let Some(AssignedAttempt { task, phase, started_at, has_exited, .. }) =
+        if let Some(AssignedAttempt { task, phase, started_at, has_exited, slot_free_at, .. }) =
             assignment.filter(|assignment| assignment.phase.is_live())
         {
             if attempt.epoch < self.config.epoch {
@@ -154,6 +154,7 @@ impl Manager {
                 // The result of an adopted attempt may have waited for a manager.
                 if attempt.epoch == self.config.epoch {
                     self.locality.record_result(summary, started_at, self.now);
+                    self.workers.record_slot_use(worker, slot_free_at, summary, self.now);
                 }
             }
             let has_run = phase == AttemptPhase::Running || has_exited;
@@ -209,11 +210,14 @@ impl Manager {
             // A replica must keep running while its service is needed, so it restarts even after a clean exit.
             AttemptOutcome::Completed(_) if is_needed_replica => self.discard_and_reschedule(attempt_info),
             AttemptOutcome::Completed(summary) => self.on_attempt_succeeded(attempt_info, summary),
-            // A limited number of input changes do not use up a retry. Beyond the limit, they count as failures below.
-            AttemptOutcome::Failed { cause: FailureCause::InputsChanged, .. }
-                if self.retries.record_input_change(attempt_info.task) =>
-            {
-                self.discard_and_reschedule(attempt_info);
+            AttemptOutcome::Failed { reason, cause: cause @ FailureCause::InputsChanged, result } => {
+                // A limited number of input changes do not use up a retry.
+                let is_within_limit = self.retries.record_input_change(attempt_info.task);
+                if is_within_limit {
+                    self.discard_and_reschedule(attempt_info);
+                } else {
+                    self.on_attempt_failed(attempt_info, cause, &reason, result.is_some());
+                }
             }
             AttemptOutcome::Failed { cause: cause @ (FailureCause::GpuBusy | FailureCause::Preempted), .. } => {
                 let AttemptInfo { task, attempt, host, .. } = attempt_info;
@@ -254,18 +258,17 @@ impl Manager {
 
     fn on_attempt_succeeded(&mut self, attempt_info: AttemptInfo, summary: ResultSummary) {
         let AttemptInfo { task, attempt, host, process } = attempt_info;
-        // A result without a run time was reused from another batch, and shows nothing about the host.
-        if summary.run_time_us > 0 {
-            self.evidence.record_success(task.job, host);
-        }
-        if self.quarantines.clear_faults(host) {
-            self.save_state(self.quarantines.saved_state(host, self.now));
-        }
+        self.host_health.record_success(attempt_info, &summary, self.now, &mut self.effects);
         self.effects.push(ManagerEffect::AcceptResult { attempt, task, is_empty: summary.size_bytes == 0 });
         let result = AcceptedResult { task, attempt, host, process, summary };
-        match self.jobs[task.job].spec.commits_outputs {
-            true => self.start_commit(result),
-            false => self.complete_task(result),
+        if !self.jobs[task.job].spec.commits_outputs {
+            return self.complete_task(result);
+        }
+        self.start_commit(result);
+        if !self.jobs[task.job].dependents.is_empty()
+            && let Some(worker) = self.hosts.worker_on(host)
+        {
+            self.scheduler.start_commit_wait(task, worker, Duration::from_micros(summary.run_time_us), self.now);
         }
     }
 
@@ -273,6 +276,7 @@ impl Manager {
         let AcceptedResult { task, attempt, host, process, summary } = result;
         self.finish_and_deliver(task, TaskState::Completed, Some(result.into()), None, Some(summary));
         let run_time = Duration::from_micros(summary.run_time_us);
+        self.jobs.record_run_time(task.job, run_time);
         self.effects.push(ManagerEffect::Report(ManagerReport::Completed { task, attempt, host, run_time, process }));
     }
 

@@ -12,6 +12,7 @@ use super::Manager;
 use super::control::CANCELLED_BY_USER;
 use crate::config::ManagerConfig;
 use crate::effect::{ManagerEffect, ManagerRecord, ManagerReport};
+use crate::host_health::HostHealth;
 use crate::journal::RecoveredState;
 use crate::journal::recovered::{RecoveredTask, RecoveredTaskState};
 use crate::saved_state::SavedState;
@@ -52,16 +53,16 @@ impl Manager {
             // dependent jobs, and which services are moving off draining hosts, are derived.
             services: Default::default(),
             // Journaled.
-            quarantines: Default::default(),
             leases: Default::default(),
-            // Derived from the journaled outcomes.
-            evidence: Default::default(),
+            // Quarantines are journaled. The evidence against hosts is derived from the journaled outcomes.
+            host_health: HostHealth::new(config.quarantine_duration),
             // The journal lists them among the attempts that may still be running.
             lost_attempts: Default::default(),
             // A halt and inherited failures are journaled. The driver resends any other reason to stop.
             shutdown: Default::default(),
             // Derived from the components above.
             queue: Default::default(),
+            scheduler: Default::default(),
             // Reported by the driver and the agents. Attempt numbers and timeouts are reset.
             hosts: Default::default(),
             workers: WorkerTable::new(config.policy),
@@ -83,11 +84,10 @@ impl Manager {
     /// adopted.
     pub(super) fn restore_batch_state(&mut self) {
         self.admission.restore(self.recovery.schedule_mut(), self.now);
-        self.quarantines.restore(self.recovery.schedule_mut(), self.now, &mut self.effects);
+        self.host_health.restore(self.recovery.schedule_mut(), self.now, &mut self.effects);
         self.leases.restore(self.recovery.schedule_mut());
         self.shutdown.inherited_failures.append(&mut self.recovery.schedule_mut().inherited_failures);
         self.retries.restore_failed_hosts(self.recovery.schedule_mut(), self.now);
-        self.evidence.append(&mut self.recovery.schedule_mut().hosts.evidence);
         self.recovery.start_adoption(self.now + self.config.unhealthy_after);
         self.lost_attempts.record_contact(self.now);
     }

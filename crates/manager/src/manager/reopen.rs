@@ -89,7 +89,7 @@ impl Manager {
         }
         self.jobs.reopen(task);
         self.shutdown.inherited_failures.remove(&task);
-        self.evidence.resume_evaluating(task.job);
+        self.host_health.record_reopening(task.job);
         self.fencing.start_reopening(task, &self.config, self.now);
         self.effects.push(ManagerEffect::Reopen { task });
         if !self.jobs.allows_overlap(task) {

@@ -35,7 +35,7 @@ impl Manager {
         let mut stragglers = self.stragglers();
         stragglers.sort_by_key(|(_, elapsed)| std::cmp::Reverse(*elapsed));
         for (task, elapsed) in stragglers {
-            let Some(worker) = self.find_worker(task, /* max_queued */ 0, /* reserved_worker */ None) else { continue };
+            let Some(worker) = self.planner().find_free_worker(task) else { continue };
             let host = self.workers[&worker].host;
             self.effects.push(ManagerEffect::Report(ManagerReport::SpeculationStarted { task, host, elapsed }));
             // `start_attempt` takes its task from the queue.

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use titan_proto::command::THOUSANDTHS_PER_GPU;
-use titan_proto::id::{JobId, TaskId};
+use titan_proto::id::TaskId;
 use titan_proto::message::MAX_REASON_CHARS;
 
 use super::Manager;
@@ -44,9 +44,9 @@ impl Manager {
         let has_exclusions = !self.exclusions(task).is_empty();
         self.usable_hosts().any(|host| !self.jobs.fails_all_setups(host))
             && !self.workers.is_empty()
-            && !self.workers.values().any(|worker| self.can_run(task, worker))
+            && !self.workers.values().any(|worker| self.cluster().can_run(task, worker))
             && (has_exclusions || !self.workers.values().any(|worker| worker.capacity.satisfies(request)))
-            && self.hosts.starting().all(|host| self.is_excluded(task, host))
+            && self.hosts.starting().all(|host| self.cluster().is_excluded(task, host))
             && (has_exclusions
                 || self.config.host_bound_jobs.contains(&task.job)
                 || self.unreachable_host_for(request).is_none())
@@ -80,26 +80,6 @@ impl Manager {
             None => request.constraints.iter().all(|constraint| may_match(*host, constraint)),
         };
         self.hosts.unreachable().find(may_satisfy).map(|(host, _)| host)
-    }
-
-    /// Returns true if a worker could run a task while otherwise idle.
-    pub(super) fn can_run(&self, task: TaskId, worker: &Worker) -> bool {
-        !self.is_excluded(task, worker.host) && self.can_run_job(task.job, worker)
-    }
-
-    /// Like [`Self::can_run`], for a task that has not been rejected by any host.
-    pub(super) fn can_run_job(&self, job: JobId, worker: &Worker) -> bool {
-        let spec = &self.jobs[job].spec;
-        !self.jobs[job].excluded_hosts.contains_key(&worker.host)
-            && !self.hosts.retired().contains(&worker.host)
-            && worker.slot_memory_bytes() >= spec.slot_memory_bytes
-            && worker.capacity.satisfies(&spec.request)
-    }
-
-    /// Returns true if a host has rejected a task, or has failed the setup of its job.
-    pub(super) fn is_excluded(&self, task: TaskId, host: HostId) -> bool {
-        self.jobs[task.job].excluded_hosts.contains_key(&host)
-            || self.retries.excluded_hosts(task).is_some_and(|hosts| hosts.contains_key(&host))
     }
 
     /// Returns the hosts that are excluded for a task, each with the reported reason.

@@ -1,6 +1,7 @@
 //! Read-only queries of the manager's state, for the progress display and for tests.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use titan_proto::id::{AttemptId, JobId, TaskId};
 use titan_proto::service::ServiceEndpoint;
@@ -11,6 +12,7 @@ use super::unschedulable::format_request;
 use crate::backpressure::Backpressure;
 use crate::event::HostId;
 use crate::explanation::Explanation;
+use crate::scheduler::Eligibility;
 use crate::state::jobs::{DependencyGate, TaskState};
 use crate::status::{TaskCounts, TaskLifecycle};
 use crate::worker::{AttemptPhase, WorkerHealth};
@@ -94,18 +96,19 @@ impl Manager {
         self.workers.attempts().get(&attempt).is_some_and(|assignment| assignment.phase.is_live())
     }
 
-    /// Returns the earliest deadline at which the manager needs a tick: the end of a wait for a disconnected agent or
-    /// a preferred host, or of a retry delay, start delay or quarantine.
+    /// Returns the earliest deadline at which the manager needs a tick: the end of a wait for a disconnected agent, a
+    /// preferred host or a commit, or of a retry delay, start delay or quarantine.
     pub fn next_wakeup(&self) -> Option<Timestamp> {
         let hold_expiry = self.fencing.holds().map(|hold| hold.expires_at).min();
         let retry_time = self.retries.delayed().first().map(|(retry_at, _)| *retry_at);
-        let quarantine_expiry = self.quarantines.quarantined_hosts().map(|(_, expires_at)| expires_at).min();
+        let quarantine_expiry = self.host_health.quarantined_hosts().map(|(_, expires_at)| expires_at).min();
         let deadlines = [
             hold_expiry,
             retry_time,
             self.admission.delayed_until(),
             quarantine_expiry,
             self.locality.next_deadline(self.now),
+            self.scheduler.next_deadline(),
         ];
         deadlines.into_iter().flatten().min().filter(|_| !self.has_finished())
     }
@@ -178,7 +181,9 @@ impl Manager {
         let request = &self.jobs[task.job].spec.request;
         let blocked_hosts = self.workers.values().filter_map(|worker| {
             let (occupied_count, description) = &worker.occupied_gpus;
-            let is_blocked = *occupied_count > 0 && self.can_run(task, worker) && !worker.has_free_gpus(request);
+            let is_blocked = *occupied_count > 0
+                && self.cluster().can_run(task, worker)
+                && !worker.has_free_gpus(&worker.usage, request);
             is_blocked.then_some((worker.host, description.as_str()))
         });
         blocked_hosts.take(MAX_LISTED_ITEMS).collect()
@@ -232,12 +237,16 @@ impl Manager {
     }
 
     fn add_resource_wait_reasons(&self, reasons: &mut Vec<String>) {
-        if let Some(reservation) =
-            self.queue.reservation().filter(|reservation| self.are_services_available(reservation.task.job))
-        {
-            let spec = &self.jobs[reservation.task.job].spec;
-            let request_text = format_request(&spec.request);
-            let task_number = u64::from(reservation.task.index) + 1;
+        let lacks_resources = |task: &TaskId| {
+            let is_suitable = self.suitability_filter(*task);
+            let mut workers = self.workers.values().filter(|worker| is_suitable(worker)).peekable();
+            workers.peek().is_some() && workers.all(|worker| !worker.has_room(&worker.usage, &self.jobs.request(*task)))
+        };
+        let first_task = self.queue.heads().take(MAX_SCANNED_JOBS).find(|task| self.may_start(*task));
+        if let Some(task) = first_task.filter(lacks_resources) {
+            let spec = &self.jobs[task.job].spec;
+            let request_text = format_request(&self.jobs.request(task));
+            let task_number = u64::from(task.index) + 1;
             if !request_text.is_empty() {
                 reasons.push(format!(
                     "task {task_number} of {} is waiting for a host with enough free resources ({request_text})",
@@ -281,7 +290,7 @@ impl Manager {
             return Some(Explanation::from("the batch is paused").suggesting("continue it with", "unpause", &[]));
         }
         let healthy_workers = || self.workers.values().filter(|worker| worker.is_healthy());
-        let usable_workers = || healthy_workers().filter(|worker| !self.is_draining(worker.host));
+        let usable_workers = || healthy_workers().filter(|worker| !self.cluster().is_draining(worker.host));
         if self.queue.is_empty() || healthy_workers().next().is_none() {
             None
         } else if usable_workers().next().is_none() {
@@ -351,9 +360,15 @@ impl Manager {
                 slots: worker.capacity.slots,
                 running_count,
                 queued_count,
-                is_quarantined: self.quarantines.is_quarantined(worker.host),
+                is_quarantined: self.host_health.is_quarantined(worker.host),
             }
         })
+    }
+
+    /// Returns the name of each job whose tasks have a known duration, with that duration.
+    pub fn job_durations(&self) -> impl Iterator<Item = (&str, Duration)> {
+        let jobs = self.jobs.ids().map(|job| &self.jobs[job]);
+        jobs.filter_map(|job| Some((job.spec.name.as_str(), job.estimated_duration()?)))
     }
 
     /// Returns the current backpressure.

@@ -41,10 +41,9 @@ impl AdmissionControl {
         self.is_open
     }
 
-    /// Returns true if less than `delay` has passed since the last start. If so, records when the next task may start.
-    pub(crate) fn must_delay_start(&mut self, delay: Duration, now: Timestamp) -> bool {
+    /// If less than `delay` has passed since the last start, records when the next task may start.
+    pub(crate) fn apply_start_delay(&mut self, delay: Duration, now: Timestamp) {
         self.delayed_until = self.last_start.map(|last_start| last_start + delay).filter(|deadline| *deadline > now);
-        self.delayed_until.is_some()
     }
 
     pub(crate) fn delayed_until(&self) -> Option<Timestamp> {

@@ -7,7 +7,6 @@ pub(crate) mod jobs;
 pub(crate) mod leases;
 pub(crate) mod locality;
 pub(crate) mod lost_attempts;
-pub(crate) mod quarantines;
 pub(crate) mod queue;
 pub(crate) mod recovery;
 pub(crate) mod retries;

@@ -4,56 +4,60 @@
 //! million of them use no more memory than one. Fresh tasks with the same resource request form a *class*, even across
 //! jobs. They are interchangeable for placement, so only the first task of each class is considered.
 
-use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 use titan_proto::id::{JobId, TaskId};
 
-use crate::event::{JobSpec, ResourceRequest, WorkerId};
+use crate::event::{JobSpec, ResourceRequest};
 
-/// The sort key of a job in the queue: its priority, then its ID.
-type JobKey = (Reverse<i32>, JobId);
+/// The sort key of a job in the queue: its position, then its ID.
+type JobKey = (u32, JobId);
 
-/// Pending tasks, ordered by priority. At equal priority, requeued tasks come first, then fresh tasks in submission
-/// order.
+/// Pending tasks, in the order of their jobs' positions. Within a job, requeued tasks come before fresh ones.
 ///
 /// The first fresh task of a class represents the entire class, so no event needs to scan the queue.
 #[derive(Debug, Default)]
 pub(crate) struct TaskQueue {
-    /// Priority of each job.
-    priorities: Vec<Reverse<i32>>,
-    /// Class of each job's fresh tasks.
-    classes: Vec<TaskClass>,
+    jobs: Vec<QueuedJob>,
     /// The class for each combination of resource request and memory per slot.
     class_by_request: BTreeMap<(ResourceRequest, u64), TaskClass>,
-    /// The most recently created class.
-    last_class: TaskClass,
-    /// Tasks that are not fresh, each with its priority.
-    requeued: BTreeSet<(Reverse<i32>, TaskId)>,
+    /// Tasks that are not fresh, each with its job's position.
+    requeued: BTreeSet<(u32, TaskId)>,
     /// Fresh tasks of each job that has any.
-    fresh: BTreeMap<JobKey, FreshTasks>,
+    fresh: BTreeMap<JobId, FreshTasks>,
     /// Total number of fresh tasks.
     fresh_count: u64,
     /// Jobs that have fresh tasks, by class.
     jobs_by_class: BTreeMap<TaskClass, BTreeSet<JobKey>>,
     /// The first job of each class.
     class_heads: BTreeSet<JobKey>,
-    reservation: Option<WorkerReservation>,
     /// Whether the queue may contain a task that no host can ever run.
     needs_schedulability_check: bool,
 }
 
-/// A worker that is reserved for the first task that does not currently fit on any worker.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct WorkerReservation {
-    pub(crate) task: TaskId,
-    pub(crate) worker: WorkerId,
+#[derive(Debug)]
+struct QueuedJob {
+    position: u32,
+    priority: i32,
+    /// Class of the job's fresh tasks.
+    class: TaskClass,
 }
 
 /// An equivalence class of fresh tasks. All tasks of a class can run on the same workers.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
-struct TaskClass(u32);
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum TaskClass {
+    /// The jobs with the request that has this number.
+    Shared(u32),
+    Unique(JobId),
+}
+
+/// The tasks that one of the queue's [heads](TaskQueue::heads) stands for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum QueueEntry {
+    Fresh(TaskClass),
+    Requeued(TaskId),
+}
 
 /// The indexes of a job's fresh tasks.
 #[derive(Debug, Default)]
@@ -96,35 +100,53 @@ impl FreshTasks {
 }
 
 impl TaskQueue {
-    /// Adds the next job, which has no tasks yet.
+    /// Adds the next job, which has no tasks yet, in the last position.
     pub(crate) fn add_job(&mut self, spec: &JobSpec) {
-        self.priorities.push(Reverse(spec.priority));
-        let next_class = TaskClass(self.last_class.0 + 1);
+        let next_class = TaskClass::Shared(self.class_by_request.len() as u32);
         let class = *self.class_by_request.entry((spec.request.clone(), spec.slot_memory_bytes)).or_insert(next_class);
-        self.last_class = self.last_class.max(class);
-        self.classes.push(class);
+        self.jobs.push(QueuedJob { position: self.jobs.len() as u32, priority: spec.priority, class });
+    }
+
+    /// Gives each job a new position.
+    pub(crate) fn reorder(&mut self, position_of: impl Fn(JobId) -> u32) {
+        let mut has_changed = false;
+        for (id, job) in (0..).map(JobId).zip(&mut self.jobs) {
+            has_changed |= job.position != position_of(id);
+            job.position = position_of(id);
+        }
+        if !has_changed {
+            return;
+        }
+        self.requeued = self.requeued.iter().map(|&(_, task)| (position_of(task.job), task)).collect();
+        for jobs in self.jobs_by_class.values_mut() {
+            *jobs = jobs.iter().map(|&(_, job)| (position_of(job), job)).collect();
+        }
+        self.class_heads = self.jobs_by_class.values().filter_map(|jobs| jobs.first().copied()).collect();
     }
 
     /// Moves a job to a class of its own, because its tasks have placement restrictions beyond their resource request.
     pub(crate) fn assign_unique_class(&mut self, job: JobId) {
         let mut tasks = FreshTasks::default();
         self.update_fresh(job, |fresh| tasks = std::mem::take(fresh));
-        self.last_class.0 += 1;
-        self.classes[job.0 as usize] = self.last_class;
+        self.jobs[job.0 as usize].class = TaskClass::Unique(job);
         self.update_fresh(job, |fresh| *fresh = tasks);
     }
 
-    fn job_key(&self, job: JobId) -> JobKey {
-        (self.priorities[job.0 as usize], job)
+    fn job(&self, job: JobId) -> &QueuedJob {
+        &self.jobs[job.0 as usize]
     }
 
-    fn requeued_key(&self, task: TaskId) -> (Reverse<i32>, TaskId) {
-        (self.priorities[task.job.0 as usize], task)
+    fn job_key(&self, job: JobId) -> JobKey {
+        (self.job(job).position, job)
+    }
+
+    fn requeued_key(&self, task: TaskId) -> (u32, TaskId) {
+        (self.job(task.job).position, task)
     }
 
     /// Updates `jobs_by_class` and `class_heads` after a job has gained its first fresh task or lost its last one.
     fn update_class_tables(&mut self, key: JobKey, has_fresh: bool) {
-        let class = self.classes[key.1.0 as usize];
+        let class = self.job(key.1).class;
         let class_jobs = self.jobs_by_class.entry(class).or_default();
         let previous_head = class_jobs.first().copied();
         if has_fresh {
@@ -147,13 +169,13 @@ impl TaskQueue {
     /// Applies `update` to the fresh tasks of a job, and keeps `fresh_count` and the class tables consistent.
     fn update_fresh(&mut self, job: JobId, update: impl FnOnce(&mut FreshTasks)) {
         let key = self.job_key(job);
-        let fresh = self.fresh.entry(key).or_default();
+        let fresh = self.fresh.entry(job).or_default();
         let len_before = fresh.len();
         update(fresh);
         let len_after = fresh.len();
         self.fresh_count = self.fresh_count + len_after - len_before;
         if len_after == 0 {
-            self.fresh.remove(&key);
+            self.fresh.remove(&job);
         }
         if (len_before == 0) != (len_after == 0) {
             self.update_class_tables(key, len_after > 0);
@@ -202,7 +224,7 @@ impl TaskQueue {
         if self.requeued.remove(&self.requeued_key(head)) {
             return vec![head];
         }
-        let jobs = self.jobs_by_class.get(&self.classes[head.job.0 as usize]).cloned().unwrap_or_default();
+        let jobs = self.jobs_by_class.get(&self.job(head.job).class).cloned().unwrap_or_default();
         let mut tasks = Vec::new();
         for (_, job) in jobs {
             self.update_fresh(job, |fresh| tasks.extend(std::mem::take(fresh).into_tasks(job)));
@@ -212,28 +234,55 @@ impl TaskQueue {
 
     /// Returns the candidates for placement, in order: every requeued task, and the first fresh task of each class.
     pub(crate) fn heads(&self) -> impl Iterator<Item = TaskId> + '_ {
-        let first_fresh_task = |&(priority, job): &JobKey| {
-            self.fresh[&(priority, job)].first().map(|index| (priority, TaskId { job, index }))
-        };
+        let first_fresh_task = |&(position, job): &JobKey| Some((position, self.first_fresh(job)?));
         let mut fresh = self.class_heads.iter().filter_map(first_fresh_task).peekable();
         let mut requeued = self.requeued.iter().copied().peekable();
         std::iter::from_fn(move || {
             let is_fresh_next = match (requeued.peek(), fresh.peek()) {
-                (Some((requeued_priority, _)), Some((fresh_priority, _))) => fresh_priority < requeued_priority,
-                (requeued_priority, _) => requeued_priority.is_none(),
+                (Some((requeued_position, _)), Some((fresh_position, _))) => fresh_position < requeued_position,
+                (requeued_position, _) => requeued_position.is_none(),
             };
             let next = if is_fresh_next { fresh.next() } else { requeued.next() };
             next.map(|(_, task)| task)
         })
     }
 
-    /// Returns the latest reservation if its task is still queued.
-    pub(crate) fn reservation(&self) -> Option<WorkerReservation> {
-        self.reservation.filter(|reservation| self.contains(reservation.task))
+    pub(crate) fn first_fresh(&self, job: JobId) -> Option<TaskId> {
+        Some(TaskId { job, index: self.fresh.get(&job)?.first()? })
     }
 
-    pub(crate) fn reserve(&mut self, reservation: WorkerReservation) {
-        self.reservation = Some(reservation);
+    pub(crate) fn fresh_len(&self, job: JobId) -> u64 {
+        self.fresh.get(&job).map_or(0, FreshTasks::len)
+    }
+
+    /// Returns true if a job other than this one has fresh tasks.
+    pub(crate) fn has_other_jobs(&self, job: JobId) -> bool {
+        self.fresh.keys().any(|other| *other != job)
+    }
+
+    pub(crate) fn entry_of(&self, task: TaskId) -> QueueEntry {
+        if self.requeued.contains(&self.requeued_key(task)) {
+            QueueEntry::Requeued(task)
+        } else {
+            QueueEntry::Fresh(self.job(task.job).class)
+        }
+    }
+
+    /// Returns the first task of an entry, if it still has any.
+    pub(crate) fn head_of(&self, entry: QueueEntry) -> Option<TaskId> {
+        match entry {
+            QueueEntry::Fresh(class) => self.first_fresh(self.jobs_by_class.get(&class)?.first()?.1),
+            QueueEntry::Requeued(task) => (self.entry_of(task) == entry).then_some(task),
+        }
+    }
+
+    /// Counts the tasks of an entry that have the priority of its first one, in at most `max_jobs` jobs.
+    pub(crate) fn count_equal_tasks(&self, entry: QueueEntry, max_jobs: usize) -> usize {
+        let Some(head) = self.head_of(entry) else { return 0 };
+        let QueueEntry::Fresh(class) = entry else { return 1 };
+        let jobs = self.jobs_by_class[&class].iter().map(|(_, job)| *job).take(max_jobs);
+        let equal_jobs = jobs.take_while(|job| self.job(*job).priority == self.job(head.job).priority);
+        equal_jobs.map(|job| self.fresh_len(job) as usize).sum()
     }
 
     /// Records that a change may have left a queued task without any suitable host.
@@ -257,13 +306,13 @@ impl TaskQueue {
 
     pub(crate) fn contains(&self, task: TaskId) -> bool {
         self.requeued.contains(&self.requeued_key(task))
-            || self.fresh.get(&self.job_key(task.job)).is_some_and(|fresh| fresh.contains(task.index))
+            || self.fresh.get(&task.job).is_some_and(|fresh| fresh.contains(task.index))
     }
 
     /// Removes and returns all tasks.
     pub(crate) fn drain(&mut self) -> Vec<TaskId> {
         let mut tasks: Vec<TaskId> = std::mem::take(&mut self.requeued).into_iter().map(|(_, task)| task).collect();
-        for ((_, job), fresh) in std::mem::take(&mut self.fresh) {
+        for (job, fresh) in std::mem::take(&mut self.fresh) {
             tasks.extend(fresh.into_tasks(job));
         }
         self.fresh_count = 0;
@@ -276,7 +325,7 @@ impl TaskQueue {
     pub(crate) fn check_invariants(&self) {
         assert_eq!(self.fresh_count, self.fresh.values().map(FreshTasks::len).sum::<u64>(), "fresh tasks");
         let keys: BTreeSet<JobKey> = self.jobs_by_class.values().flatten().copied().collect();
-        assert!(keys.iter().eq(self.fresh.keys()), "jobs that have fresh tasks");
+        assert_eq!(keys, self.fresh.keys().map(|job| self.job_key(*job)).collect(), "jobs that have fresh tasks");
         let class_heads: BTreeSet<JobKey> =
             self.jobs_by_class.values().filter_map(|jobs| jobs.first().copied()).collect();
         assert_eq!(self.class_heads, class_heads, "the first job of each class");
@@ -304,7 +353,7 @@ mod tests {
     }
 
     #[test]
-    fn orders_by_priority_then_requeued_then_submission() {
+    fn orders_by_position_then_requeued_then_index() {
         let mut queue = TaskQueue::default();
         for (priority, cpus) in [(0, 0), (5, 1), (0, 2)] {
             queue.add_job(&job_spec(priority, cpus));
@@ -314,8 +363,10 @@ mod tests {
         }
         queue.remove(task(2, 0));
         queue.requeue(task(2, 0));
+        queue.reorder(|job| [1, 0, 2][job.0 as usize]);
+        queue.check_invariants();
         let heads: Vec<TaskId> = queue.heads().collect();
-        assert_eq!(heads, [task(1, 0), task(2, 0), task(0, 0), task(2, 1)]);
+        assert_eq!(heads, [task(1, 0), task(0, 0), task(2, 0), task(2, 1)]);
         assert_eq!(queue.len(), 9);
         assert_eq!(queue.take_class(task(2, 0)), [task(2, 0)]);
         assert_eq!(queue.take_class(task(1, 0)).len(), 3);

@@ -99,12 +99,13 @@ impl RetryTracker {
         state.input_changes < MAX_INPUT_CHANGES
     }
 
-    /// Records that an expiring allocation killed a task. Returns true if the limit is reached, so that the task should
-    /// fail.
-    pub(crate) fn record_allocation_expiry(&mut self, task: TaskId) -> bool {
-        let state = self.state_mut(task);
-        state.allocation_expiries += 1;
-        state.allocation_expiries >= MAX_ALLOCATION_EXPIRIES
+    /// Records that an expiring allocation killed a task.
+    pub(crate) fn record_allocation_expiry(&mut self, task: TaskId) {
+        self.state_mut(task).allocation_expiries += 1;
+    }
+
+    pub(crate) fn has_expired_too_often(&self, task: TaskId) -> bool {
+        self.states.get(&task).is_some_and(|state| state.allocation_expiries >= MAX_ALLOCATION_EXPIRIES)
     }
 
     pub(crate) fn failed_at(&self, task: TaskId) -> Option<Timestamp> {

@@ -42,7 +42,10 @@ fn task_fails_after_allocation_expires_twice() {
         harness.start(worker, attempt).advance_with_heartbeats(&[worker], secs(60)).kill(worker);
     }
     assert_eq!(harness.completion(), Some(BatchCompletion { failed: 1, ..DONE_DEFAULTS }));
-    let had_faults = harness.manager.quarantines.clear_faults(HOST_1);
+    let had_faults = harness
+        .journal
+        .iter()
+        .any(|entry| matches!(entry, JournalEntry::Manager { record: ManagerRecord::HostFault { .. }, .. }));
     assert!(!had_faults, "an expired allocation is not a host fault");
 }
 

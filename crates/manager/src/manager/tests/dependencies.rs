@@ -111,9 +111,9 @@ fn per_task_dependency_scales_to_million_tasks() {
     harness.handle_unchecked(WorkerBuilder::new(WORKER_1, SlotCount(4)).into_event());
     let message = ToManager::Finished { attempt: attempt(1), outcome: success(), process: None };
     harness.handle_unchecked(ManagerEvent::Message { worker: WORKER_1, message });
-    // The finished task has unblocked one dependent task, so a million tasks are still runnable. Eight of them have
-    // left the manager's queue: four fill the worker's slots, and four are queued on the worker.
-    assert_eq!(harness.manager.queue.len(), 1_000_000 - 8);
+    // The finished task has unblocked one dependent task, so a million tasks are still runnable. Four of them have
+    // left the manager's queue, and fill the worker's slots.
+    assert_eq!(harness.manager.queue.len(), 1_000_000 - 4);
 }
 
 #[test]

@@ -307,12 +307,12 @@ fn quarantine_and_exclusion_survive_failover_but_not_resume() {
         harness.finish(WORKER_1, attempt(number), AttemptOutcome::host_degraded("the disk is full"));
     }
     harness.fail_over();
-    assert!(harness.manager.quarantines.is_quarantined(HOST_1));
-    assert!(harness.manager.is_excluded(task(0), HOST_1));
+    assert!(harness.manager.host_health.is_quarantined(HOST_1));
+    assert!(harness.manager.cluster().is_excluded(task(0), HOST_1));
     let mut harness = harness.crash_and_resume();
     harness.submit_tasks(3);
-    assert!(!harness.manager.quarantines.is_quarantined(HOST_1));
-    assert!(!harness.manager.is_excluded(task(0), HOST_1));
+    assert!(!harness.manager.host_health.is_quarantined(HOST_1));
+    assert!(!harness.manager.cluster().is_excluded(task(0), HOST_1));
 }
 
 #[test]

@@ -87,7 +87,9 @@ fn small_tasks_do_not_starve_large_task() {
     harness.complete(WORKER_1, attempt(1));
     assert_eq!(harness.assignments()[0], assignment(WORKER_1, attempt(2), task_in(JOB_1, 0)));
     assert_eq!(harness.manager.jobs[task_in(JOB_1, 0)].attempt_count, 1);
-    assert!(harness.assignments().len() > 1, "small tasks are assigned again once the large task has its cores");
+    assert_eq!(harness.assignments().len(), 1, "the large task has both cores");
+    harness.complete(WORKER_1, attempt(2));
+    assert_eq!(harness.assigned_tasks()[..2], [task_in(JOB_2, 0), task_in(JOB_2, 1)]);
 }
 
 #[test]

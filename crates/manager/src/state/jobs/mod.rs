@@ -30,6 +30,8 @@ pub(crate) use tasks::{Task, TaskState};
 pub(crate) struct ManagedJob {
     pub(crate) spec: JobSpec,
     tasks: TaskList,
+    /// Number of PENDING tasks.
+    pub(crate) pending_count: u32,
     /// Number of tasks in a final state.
     pub(crate) finished_count: u32,
     /// Index of the FAILED or CANCELLED task that dependent tasks cite when they cannot run. This is the first such
@@ -44,6 +46,8 @@ pub(crate) struct ManagedJob {
     /// Number of leading entries of `spec.dependencies` that are known to be satisfied. They are not checked again.
     pub(crate) satisfied_prefix_len: usize,
     pub(crate) durations: TaskDurations,
+    /// The total run time of the completed tasks that were not reused, and their number.
+    run_times: (Duration, u32),
     /// Hosts on which the job's setup has failed, each with the reported reason.
     pub(crate) excluded_hosts: BTreeMap<HostId, String>,
 }
@@ -58,6 +62,12 @@ impl ManagedJob {
     /// Returns true if the job is closed and all of its tasks are in a final state.
     pub(crate) fn is_finished(&self) -> bool {
         self.spec.is_closed && self.finished_count as usize == self.tasks.len()
+    }
+
+    /// Returns the mean run time of the completed tasks, or else that of an earlier run. A service has none.
+    pub(crate) fn estimated_duration(&self) -> Option<Duration> {
+        let (total, count) = self.run_times;
+        total.checked_div(count).or(self.spec.expected_duration).filter(|_| self.spec.service.is_none())
     }
 
     pub(crate) fn depends_on(&self, upstream: JobId) -> bool {
@@ -78,6 +88,8 @@ pub(crate) struct JobTable {
     finished_prefix_len: usize,
     /// The total number of tasks, and the number in each final state.
     counts: TaskCounts,
+    /// Grows by one for each new task, and for each change of a task's state.
+    version: u64,
     /// Number of jobs that may grow.
     open_job_count: usize,
     /// Number of jobs that await their rows.
@@ -118,6 +130,7 @@ impl JobTable {
         self.jobs.push(ManagedJob {
             spec: JobSpec { is_closed: false, task_count: 0, ..spec },
             tasks: TaskList::default(),
+            pending_count: 0,
             finished_count: 0,
             failure_cause_index: None,
             dependents: Vec::new(),
@@ -125,17 +138,16 @@ impl JobTable {
             gate: DependencyGate::Waiting,
             satisfied_prefix_len: 0,
             durations: TaskDurations::default(),
+            run_times: (Duration::ZERO, 0),
             excluded_hosts: BTreeMap::new(),
         });
         for (host, reason) in schedule.hosts.excluded_by_job.remove(&job).unwrap_or_default() {
             self.exclude_host(job, host, reason);
         }
-        schedule
-            .durations
-            .remove(&job)
-            .unwrap_or_default()
-            .samples()
-            .for_each(|duration| self.record_duration(job, duration));
+        for duration in schedule.durations.remove(&job).unwrap_or_default().samples() {
+            self.record_duration(job, duration);
+            self.record_run_time(job, duration);
+        }
         self.set_joins(job, joins);
         self.recompute_gate(job, services);
         job
@@ -161,6 +173,7 @@ impl JobTable {
             let job = self.job_mut(job);
             job.tasks = TaskList::default();
             job.spec.task_count = 0;
+            job.pending_count = 0;
             job.failure_cause_index = None;
         }
     }
@@ -179,9 +192,11 @@ impl JobTable {
     /// Adds PENDING tasks to a job, and returns their indexes.
     pub(crate) fn grow(&mut self, job: JobId, count: u32) -> Range<u32> {
         self.counts.total += u64::from(count);
+        self.version += u64::from(count);
         self.finished_prefix_len = self.finished_prefix_len.min(job.0 as usize);
         let job = self.job_mut(job);
         job.tasks.grow(count);
+        job.pending_count += count;
         job.spec.task_count += count;
         job.spec.task_count - count..job.spec.task_count
     }
@@ -200,19 +215,28 @@ impl JobTable {
         }
     }
 
+    /// Changes the state of an unfinished task, and returns its previous state.
+    fn set_state(&mut self, task: TaskId, state: TaskState) -> TaskState {
+        let previous = std::mem::replace(&mut self[task].state, state);
+        self.version += 1;
+        let job = self.job_mut(task.job);
+        job.pending_count += u32::from(state == TaskState::Pending);
+        job.pending_count -= u32::from(previous == TaskState::Pending);
+        previous
+    }
+
     pub(crate) fn add_attempt(&mut self, task: TaskId, attempt: AttemptId) {
-        let task = &mut self[task];
-        task.state = task.state.with_attempt(attempt);
-        task.attempt_count += 1;
+        self.set_state(task, self.state(task).with_attempt(attempt));
+        self[task].attempt_count += 1;
     }
 
     pub(crate) fn remove_attempt(&mut self, task: TaskId, attempt: AttemptId) {
-        self[task].state = self.state(task).without_attempt(attempt);
+        self.set_state(task, self.state(task).without_attempt(attempt));
     }
 
     /// Moves a task to [`TaskState::Committing`]. Returns its previous state.
     pub(crate) fn start_commit(&mut self, result: AcceptedResult) -> TaskState {
-        let previous = std::mem::replace(&mut self[result.task].state, TaskState::Committing);
+        let previous = self.set_state(result.task, TaskState::Committing);
         assert!(!previous.is_final(), "{} is committed although it is {previous:?}", result.task);
         self.commits.insert(result.task, result);
         previous
@@ -220,7 +244,7 @@ impl JobTable {
 
     /// Puts a task into a final state. Returns its previous state.
     pub(crate) fn finish(&mut self, task: TaskId, state: TaskState) -> TaskState {
-        let previous = std::mem::replace(&mut self[task].state, state);
+        let previous = self.set_state(task, state);
         assert!(!previous.is_final(), "{task} goes from {previous:?} to {state:?}");
         if previous == TaskState::Committing {
             self.commits.remove(&task);
@@ -250,14 +274,23 @@ impl JobTable {
         self.finished_prefix_len = self.finished_prefix_len.min(task.job.0 as usize);
         let job = self.job_mut(task.job);
         job.finished_count -= 1;
+        job.pending_count += 1;
         job.tasks.reopen(task.index);
+        self.version += 1;
         self.update_joins(task.job, |progress| {
             progress.add_unfinished(task.index);
             None
         });
     }
 
-    /// Records the duration of one of a job's tasks.
+    /// Records for how long a completed task has run, which is zero if it was reused.
+    pub(crate) fn record_run_time(&mut self, job: JobId, run_time: Duration) {
+        let (total, count) = &mut self.job_mut(job).run_times;
+        *total = total.saturating_add(run_time);
+        *count = count.saturating_add(u32::from(!run_time.is_zero()));
+    }
+
+    /// Records the time from a task's start to the arrival of its result.
     pub(crate) fn record_duration(&mut self, job: JobId, duration: Duration) {
         let round_trip = self.max_round_trip;
         let durations = &mut self.job_mut(job).durations;
@@ -307,7 +340,11 @@ impl JobTable {
         (self.finished_prefix_len as u32..).map(JobId).zip(&self.jobs[self.finished_prefix_len..])
     }
 
-    pub(crate) fn ids(&self) -> impl ExactSizeIterator<Item = JobId> + use<> {
+    pub(crate) fn version(&self) -> u64 {
+        self.version
+    }
+
+    pub(crate) fn ids(&self) -> impl ExactSizeIterator<Item = JobId> + DoubleEndedIterator + use<> {
         (0..self.jobs.len() as u32).map(JobId)
     }
 
@@ -377,6 +414,18 @@ impl JobTable {
         self.job_count_by_queue_depth.last_key_value().map_or(1, |(depth, _)| *depth)
     }
 
+    /// Returns the request of a task's next attempt.
+    pub(crate) fn request(&self, task: TaskId) -> std::borrow::Cow<'_, crate::event::ResourceRequest> {
+        std::borrow::Cow::Borrowed(&self[task.job].spec.request)
+    }
+
+    pub(crate) fn attempt_request(
+        &self,
+        attempt: &crate::worker::AssignedAttempt,
+    ) -> std::borrow::Cow<'_, crate::event::ResourceRequest> {
+        self.request(attempt.task)
+    }
+
     fn job_mut(&mut self, job: JobId) -> &mut ManagedJob {
         &mut self.jobs[job.0 as usize]
     }
@@ -392,11 +441,13 @@ impl JobTable {
 
     /// Panics if the totals do not match the jobs.
     pub(crate) fn check_invariants(&self) {
-        for ManagedJob { spec, tasks, finished_count, joins, .. } in &self.jobs {
+        for ManagedJob { spec, tasks, pending_count, finished_count, joins, .. } in &self.jobs {
             for (index, progress) in joins {
                 let expected = JoinProgress::new(progress.join.clone(), &self[spec.dependencies[*index].job]);
                 assert_eq!(*progress, expected, "a join of {}", spec.name);
             }
+            let pending_tasks = tasks.iter().filter(|task| task.state == TaskState::Pending);
+            assert_eq!(*pending_count as usize, pending_tasks.count(), "PENDING tasks of {}", spec.name);
             let final_count = tasks.iter().filter(|task| task.state.is_final()).count();
             assert_eq!(
                 (*finished_count as usize, spec.task_count as usize),

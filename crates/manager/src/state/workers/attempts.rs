@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use titan_proto::id::{AttemptId, Epoch, TaskId};
-use titan_proto::message::ToAgent;
+use titan_proto::message::{ResultSummary, ToAgent};
 use titan_proto::time::Timestamp;
 
 use super::WorkerTable;
@@ -12,6 +12,9 @@ use crate::effect::ManagerEffect;
 use crate::event::{ResourceRequest, WorkerId};
 use crate::state::jobs::JobTable;
 use crate::worker::{AssignedAttempt, AttemptPhase, Worker};
+
+/// The newest attempt has a weight of `1 / SMOOTHING_DIVISOR` in [`Worker::slot_idle_time`].
+const SMOOTHING_DIVISOR: u32 = 4;
 
 impl WorkerTable {
     pub(crate) fn attempts(&self) -> &BTreeMap<AttemptId, AssignedAttempt> {
@@ -68,16 +71,20 @@ impl WorkerTable {
         task: TaskId,
         worker: WorkerId,
         request: &ResourceRequest,
+        now: Timestamp,
     ) -> (AttemptId, bool) {
         self.last_attempt_number += 1;
         let attempt = self.newest_attempt(epoch);
         self.record_pick(worker);
+        // A worker's first attempts also wait for shared inputs and setup scripts, which later ones do not.
+        let measures_idle_time = self[&worker].slot_idle_time.is_some() && self[&worker].free_slots() > 0;
         self.attempts.insert(
             attempt,
             AssignedAttempt {
                 task,
                 worker,
                 phase: AttemptPhase::Scheduled,
+                slot_free_at: measures_idle_time.then_some(now),
                 started_at: None,
                 uncounted_time: Duration::ZERO,
                 has_exited: false,
@@ -128,6 +135,22 @@ impl WorkerTable {
         let assignment = self.attempts.get_mut(&attempt).filter(|assignment| assignment.worker == worker)?;
         assignment.started_at.get_or_insert(now);
         Some(*assignment)
+    }
+
+    /// Updates a worker's [`Worker::slot_idle_time`] with an attempt that has completed.
+    pub(crate) fn record_slot_use(
+        &mut self,
+        worker: WorkerId,
+        slot_free_at: Option<Timestamp>,
+        result: &ResultSummary,
+        now: Timestamp,
+    ) {
+        let Some(worker) = self.workers.get_mut(&worker) else { return };
+        let average = worker.slot_idle_time.get_or_insert_default();
+        if let Some(slot_free_at) = slot_free_at {
+            let idle_time = now.since(slot_free_at).saturating_sub(Duration::from_micros(result.run_time_us));
+            *average = (*average * (SMOOTHING_DIVISOR - 1) + idle_time) / SMOOTHING_DIVISOR;
+        }
     }
 
     /// Records a worker's report that it is sending the results of these attempts. Ignores those that it does not hold.

@@ -35,6 +35,8 @@ pub(crate) struct WorkerTable {
     pending_recalls: u32,
     /// The sequence number of the latest attempt that this manager has assigned, or 0 if there is none.
     last_attempt_number: u32,
+    /// Grows whenever a worker joins, leaves or changes its capacity.
+    capacity_version: u64,
     /// When the workers were last checked for timeouts.
     last_tick: Option<Timestamp>,
 }
@@ -61,6 +63,14 @@ impl WorkerTable {
         self.workers.get(&worker)
     }
 
+    pub(crate) fn capacity_version(&self) -> u64 {
+        self.capacity_version
+    }
+
+    pub(crate) fn len(&self) -> usize {
+        self.workers.len()
+    }
+
     pub(crate) fn is_empty(&self) -> bool {
         self.workers.is_empty()
     }
@@ -85,6 +95,7 @@ impl WorkerTable {
     }
 
     pub(crate) fn insert(&mut self, id: WorkerId, worker: Worker) {
+        self.capacity_version += 1;
         *self.count_by_slots.entry(worker.capacity.slots).or_default() += 1;
         self.placement_order.extend(self.sort_key(&worker).map(|key| (key, id)));
         let previous = self.workers.insert(id, worker);
@@ -93,6 +104,7 @@ impl WorkerTable {
 
     pub(crate) fn remove(&mut self, id: WorkerId) -> Option<Worker> {
         let worker = self.workers.remove(&id)?;
+        self.capacity_version += 1;
         self.remove_from_order(id, self.sort_key(&worker));
         let count = self.count_by_slots.get_mut(&worker.capacity.slots).expect("every worker is counted on insertion");
         *count -= 1;
@@ -174,6 +186,7 @@ impl WorkerTable {
     }
 
     pub(crate) fn set_gpus(&mut self, id: WorkerId, status: &GpuStatus) {
+        self.capacity_version += 1;
         self.update(id, |worker| {
             worker.capacity.gpus = Some(status.total);
             worker.occupied_gpus = (status.occupied, status.reason.chars().take(MAX_REASON_CHARS).collect());

@@ -36,13 +36,13 @@ struct HostFaults {
 
 /// The faults of each host. A quarantine lasts until it is released: neither a fault nor a success changes its length.
 #[derive(Debug, Default)]
-pub(crate) struct QuarantineTracker {
+pub(super) struct QuarantineTracker {
     faults: BTreeMap<HostId, HostFaults>,
 }
 
 impl QuarantineTracker {
     /// Records a fault. Returns true if the host should be quarantined.
-    pub(crate) fn record_fault(&mut self, host: HostId) -> bool {
+    pub(super) fn record_fault(&mut self, host: HostId) -> bool {
         let faults = self.faults.entry(host).or_default();
         faults.consecutive_faults += 1;
         faults.consecutive_faults >= FAULT_THRESHOLD && faults.quarantined_until.is_none()
@@ -50,7 +50,7 @@ impl QuarantineTracker {
 
     /// Clears the faults of a host on which a task has completed, unless it is quarantined. Returns true if any were
     /// cleared.
-    pub(crate) fn clear_faults(&mut self, host: HostId) -> bool {
+    pub(super) fn clear_faults(&mut self, host: HostId) -> bool {
         let faults = self
             .faults
             .get_mut(&host)
@@ -60,7 +60,7 @@ impl QuarantineTracker {
 
     /// Starts a quarantine. The first one lasts for `base_duration`, and repeats last longer (see
     /// [`backoff`]).
-    pub(crate) fn start(
+    pub(super) fn start(
         &mut self,
         host: HostId,
         reason: &str,
@@ -79,29 +79,29 @@ impl QuarantineTracker {
         }
     }
 
-    /// Ends a quarantine. The next fault starts another one.
-    pub(crate) fn release(&mut self, host: HostId) {
+    /// Ends a quarantine, and returns when it would have expired. The next fault starts another one.
+    pub(super) fn release(&mut self, host: HostId) -> Option<Timestamp> {
         let faults = self.faults.entry(host).or_default();
-        faults.quarantined_until = None;
         faults.consecutive_faults = FAULT_THRESHOLD - 1;
+        faults.quarantined_until.take()
     }
 
-    pub(crate) fn is_quarantined(&self, host: HostId) -> bool {
+    pub(super) fn is_quarantined(&self, host: HostId) -> bool {
         self.faults.get(&host).is_some_and(|faults| faults.quarantined_until.is_some())
     }
 
     /// Returns the quarantined hosts, each with the time of its release.
-    pub(crate) fn quarantined_hosts(&self) -> impl Iterator<Item = (HostId, Timestamp)> {
+    pub(super) fn quarantined_hosts(&self) -> impl Iterator<Item = (HostId, Timestamp)> {
         self.faults.iter().filter_map(|(&host, faults)| Some((host, faults.quarantined_until?)))
     }
 
-    pub(crate) fn saved_state(&self, host: HostId, now: Timestamp) -> SavedState {
+    pub(super) fn saved_state(&self, host: HostId, now: Timestamp) -> SavedState {
         let HostFaults { consecutive_faults, quarantine_count, quarantined_until } = self.faults[&host];
         let remaining_quarantine = quarantined_until.map(|quarantined_until| quarantined_until.since(now));
         SavedState::Faults { host, state: SavedFaults { consecutive_faults, quarantine_count, remaining_quarantine } }
     }
 
-    pub(crate) fn restore(
+    pub(super) fn restore(
         &mut self,
         schedule: &mut RecoveredSchedule,
         now: Timestamp,

@@ -1,0 +1,132 @@
+//! A *mix* is a cluster and a batch whose tasks have known durations.
+
+use super::*;
+use crate::event::LabelConstraint;
+
+#[derive(Debug, Clone, Copy)]
+pub(super) struct MixHost {
+    pub(super) cores: u32,
+    pub(super) memory_gib: u32,
+    pub(super) devices: u32,
+    pub(super) has_label: bool,
+}
+
+#[derive(Debug, Clone, Default)]
+pub(super) struct MixJob {
+    pub(super) durations_ms: Vec<u64>,
+    pub(super) cpus: u32,
+    pub(super) memory_gib: u32,
+    pub(super) devices: u32,
+    pub(super) needs_label: bool,
+    pub(super) priority: i32,
+    pub(super) dependencies: Vec<JobDependency>,
+}
+
+#[derive(Debug, Clone, Default)]
+pub(super) struct Mix {
+    pub(super) hosts: Vec<MixHost>,
+    pub(super) jobs: Vec<MixJob>,
+    pub(super) policy: Placement,
+    /// Whether the manager knows each job's mean duration from an earlier run.
+    pub(super) has_history: bool,
+    /// The time that a message takes in each direction.
+    pub(super) latency_ms: u64,
+    /// The time that a worker needs to fetch a task's inputs.
+    pub(super) upload_ms: u64,
+    /// The time to commit a task's outputs, or zero if it has none.
+    pub(super) commit_ms: u64,
+}
+
+pub(super) fn host(cores: u32) -> MixHost {
+    MixHost { cores, memory_gib: 4, devices: 1, has_label: false }
+}
+
+/// Returns a job with tasks of one second.
+pub(super) fn job(task_count: usize) -> MixJob {
+    MixJob { durations_ms: vec![1_000; task_count], ..MixJob::default() }
+}
+
+impl MixHost {
+    pub(super) fn capacity(self) -> WorkerCapacity {
+        WorkerCapacity {
+            memory_bytes: u64::from(self.memory_gib) << 30,
+            resources: [("device".to_owned(), self.devices)].into(),
+            labels: [("label".to_owned(), self.has_label.to_string())].into(),
+            ..capacity(SlotCount(self.cores))
+        }
+    }
+
+    /// Returns true if a task of `job` fits beside one task of each of `others`. This counts resources independently
+    /// of the manager.
+    pub(super) fn fits<'a>(self, job: &'a MixJob, others: impl IntoIterator<Item = &'a MixJob>) -> bool {
+        let jobs: Vec<&MixJob> = others.into_iter().chain([job]).collect();
+        let has_enough = |amount: fn(&MixJob) -> u32, total: u32| {
+            amount(job) == 0 || jobs.iter().copied().map(amount).sum::<u32>() <= total
+        };
+        (self.has_label || !job.needs_label)
+            && has_enough(|job| job.cpus.max(1), self.cores)
+            && has_enough(|job| job.memory_gib, self.memory_gib)
+            && has_enough(|job| job.devices, self.devices)
+    }
+}
+
+impl Mix {
+    pub(super) fn on(hosts: &[MixHost]) -> Self {
+        Self { hosts: hosts.to_vec(), ..Self::default() }
+    }
+
+    pub(super) fn with(mut self, job: MixJob) -> Self {
+        self.jobs.push(job);
+        self
+    }
+
+    /// Adds a job that waits for the previous one.
+    pub(super) fn then(self, dependency: fn(JobId) -> JobDependency, job: MixJob) -> Self {
+        let dependencies = vec![dependency(JobId(self.jobs.len() as u32 - 1))];
+        self.with(MixJob { dependencies, ..job })
+    }
+
+    pub(super) fn with_chain(self, length: u32, step: &MixJob) -> Self {
+        (1..length).fold(self.with(step.clone()), |mix, _| mix.then(after_job, step.clone()))
+    }
+
+    pub(super) fn with_pipeline(self, [first, second, third]: [MixJob; 3]) -> Self {
+        self.with(first).then(after_matching_task, second).then(after_matching_task, third)
+    }
+
+    pub(super) fn job_of(&self, task: TaskId) -> &MixJob {
+        &self.jobs[task.job.0 as usize]
+    }
+
+    pub(super) fn duration_ms(&self, task: TaskId) -> u64 {
+        self.job_of(task).durations_ms[task.index as usize]
+    }
+
+    pub(super) fn tasks(&self) -> impl Iterator<Item = TaskId> {
+        (0..)
+            .zip(&self.jobs)
+            .flat_map(|(id, job)| (0..job.durations_ms.len() as u32).map(move |index| task_in(JobId(id), index)))
+    }
+
+    pub(super) fn specs(&self) -> Vec<JobSpec> {
+        let spec = |job: &MixJob| {
+            let label = LabelConstraint { label: "label".into(), value: Some("true".into()), negated: false };
+            let mean_ms = job.durations_ms.iter().sum::<u64>() / job.durations_ms.len() as u64;
+            JobSpec {
+                request: ResourceRequest {
+                    cpus: job.cpus,
+                    memory_bytes: u64::from(job.memory_gib) << 30,
+                    resources: (job.devices > 0).then(|| ("device".to_owned(), job.devices)).into_iter().collect(),
+                    constraints: job.needs_label.then_some(label).into_iter().collect(),
+                    ..ResourceRequest::default()
+                },
+                priority: job.priority,
+                dependencies: job.dependencies.clone(),
+                expected_duration: self.has_history.then_some(Duration::from_millis(mean_ms)),
+                commits_outputs: self.commit_ms > 0,
+                ..fenced_job(TaskCount(job.durations_ms.len() as u32))
+            }
+        };
+        self.jobs.iter().map(spec).collect()
+    }
+}

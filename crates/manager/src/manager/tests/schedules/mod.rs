@@ -1,0 +1,165 @@
+//! Tests for the quality of schedules, in virtual time.
+
+mod generated;
+mod mix;
+mod optimum;
+mod run;
+
+use super::*;
+use mix::{Mix, MixHost, MixJob, host, job};
+use run::{Schedule, TaskRun, makespan_ms, run};
+
+/// Asserts that `measure` is within 5% of `best_s`, with and without outputs and a history, and with tasks that do not
+/// all finish at the same moment.
+#[track_caller]
+fn assert_near(best_s: u64, mix: &Mix, measure: impl Fn(&Schedule) -> u64) {
+    for seed in 0..12 {
+        let mut mix = Mix { has_history: seed % 2 == 1, commit_ms: seed % 3 * 5, latency_ms: 1, ..mix.clone() };
+        for (number, duration_ms) in (1..).zip(mix.jobs.iter_mut().flat_map(|job| &mut job.durations_ms)) {
+            *duration_ms += *duration_ms * (number * number * seed % 13) / 1_000;
+        }
+        let schedule = run(&mix);
+        let measured_ms = measure(&schedule);
+        let starts: BTreeSet<_> = schedule.iter().map(|(task, run)| (run.start_ms, task.job.0, run.host)).collect();
+        assert!(
+            measured_ms <= best_s * 1_050,
+            "seed {seed}: {measured_ms} ms instead of {best_s} s; (start, job, host): {starts:?}"
+        );
+    }
+}
+
+fn end_of(job: JobId) -> impl Fn(&Schedule) -> u64 {
+    move |schedule| schedule.iter().filter(|(task, _)| task.job == job).map(|(_, run)| run.end_ms).min().unwrap()
+}
+
+#[test]
+fn scarce_resources_are_used_throughout_in_either_order_of_jobs() {
+    let labeled = MixHost { has_label: true, ..host(2) };
+    for (hosts, scarce, other) in [
+        (&[host(4)][..], MixJob { devices: 1, ..job(10) }, job(30)),
+        (&[host(4)], MixJob { memory_gib: 3, ..job(10) }, job(30)),
+        (&[host(6), host(6)], MixJob { cpus: 4, ..job(20) }, job(40)),
+        (&[host(8), host(4)], MixJob { cpus: 3, ..job(30) }, job(30)),
+        (&[labeled, host(2)], MixJob { needs_label: true, ..job(20) }, job(20)),
+        (&[host(2), labeled], MixJob { needs_label: true, ..job(20) }, job(20)),
+    ] {
+        assert_near(10, &Mix::on(hosts).with(scarce.clone()).with(other.clone()), makespan_ms);
+        assert_near(10, &Mix::on(hosts).with(other).with(scarce), makespan_ms);
+    }
+}
+
+#[test]
+fn two_scarce_resources_share_one_host() {
+    let mix = Mix::on(&[host(4)]).with(job(20)).with(MixJob { devices: 1, ..job(10) });
+    assert_near(10, &mix.with(MixJob { memory_gib: 3, ..job(10) }), makespan_ms);
+}
+
+#[test]
+fn large_tasks_that_become_ready_later_get_every_host() {
+    let mix = Mix::on(&[host(6), host(6)]).with(job(60)).with(job(1)).then(after_job, MixJob { cpus: 4, ..job(20) });
+    // One second for the first job, one for the running tasks, and ten for the large ones.
+    assert_near(12, &mix, |schedule| schedule[&task_in(JOB_2, 19)].end_ms);
+}
+
+#[test]
+fn short_step_before_scarce_job_starts_before_longer_tasks() {
+    let mix = Mix::on(&[host(4)]).with(MixJob { durations_ms: vec![3_000; 12], ..job(0) }).with(job(1));
+    assert_near(12, &mix.then(after_job, MixJob { devices: 1, ..job(11) }), makespan_ms);
+}
+
+#[test]
+fn device_in_any_step_of_pipeline_stays_busy() {
+    for step in 0..3 {
+        let mut steps = [job(12), job(12), job(12)];
+        steps[step].devices = 1;
+        assert_near(14, &Mix::on(&[host(4)]).with_pipeline(steps), makespan_ms);
+    }
+}
+
+#[test]
+fn long_chain_advances_beside_other_tasks() {
+    assert_near(10, &Mix::on(&[host(5)]).with(job(40)).with_chain(10, &job(1)), makespan_ms);
+    assert_near(10, &Mix::on(&[host(3), host(2)]).with(job(40)).with_chain(10, &job(1)), makespan_ms);
+    assert_near(10, &Mix::on(&[host(6)]).with(MixJob { cpus: 2, ..job(20) }).with_chain(10, &job(1)), makespan_ms);
+}
+
+#[test]
+fn chain_with_priority_does_not_wait_behind_queued_tasks() {
+    for durations_ms in [vec![1_000; 60], vec![25; 200]] {
+        let mix = Mix::on(&[host(2)])
+            .with_chain(4, &MixJob { priority: 1, ..job(1) })
+            .with(MixJob { durations_ms, ..job(0) });
+        let end_ms = end_of(JOB_3)(&run(&mix));
+        assert!(end_ms < 4_300, "{end_ms} ms");
+    }
+}
+
+#[test]
+fn rows_finish_before_new_ones_start() {
+    let mix = Mix::on(&[host(4)]).with_pipeline([job(16), job(16), job(16)]);
+    assert_near(3, &mix, end_of(JOB_2));
+    assert_near(6, &mix, |schedule| schedule[&task_in(JOB_2, 7)].end_ms);
+}
+
+#[test]
+fn last_rows_start_early_enough_to_fill_slots() {
+    assert_near(11, &Mix::on(&[host(4)]).with_pipeline([job(14), job(14), job(14)]), makespan_ms);
+}
+
+#[test]
+fn first_row_finishes_early_although_its_first_step_is_largest() {
+    for cpus in [2, 4] {
+        assert_near(
+            3,
+            &Mix::on(&[host(4)]).with_pipeline([MixJob { cpus, ..job(16) }, job(16), job(16)]),
+            end_of(JOB_2),
+        );
+    }
+}
+
+#[test]
+fn first_row_gets_all_of_its_inputs_early() {
+    let merge = MixJob { dependencies: vec![after_matching_task(JOB_0), after_matching_task(JOB_1)], ..job(16) };
+    assert_near(2, &Mix::on(&[host(4)]).with(job(16)).with(job(16)).with(merge), end_of(JOB_2));
+}
+
+#[test]
+fn large_task_does_not_starve_behind_queue_for_device() {
+    let mix = Mix::on(&[host(8)]).with(job(1)).then(after_job, MixJob { cpus: 4, ..job(1) });
+    assert_near(4, &mix.with(MixJob { devices: 1, ..job(12) }).with(job(80)), end_of(JOB_1));
+}
+
+#[test]
+fn history_starts_longest_job_first() {
+    let mix = Mix::on(&[host(2)]).with(job(10)).with(MixJob { durations_ms: vec![10_000], ..job(0) });
+    assert_eq!(
+        [false, true].map(|has_history| makespan_ms(&run(&Mix { has_history, ..mix.clone() }))),
+        [15_000, 10_000]
+    );
+}
+
+#[test]
+fn single_slot_keeps_order_of_file() {
+    let mix = Mix::on(&[host(1)]).with(job(2)).with_chain(2, &MixJob { durations_ms: vec![9_000], ..job(0) });
+    assert!(run(&Mix { has_history: true, ..mix }).values().is_sorted_by_key(|run| run.start_ms));
+}
+
+#[test]
+fn pipeline_overlaps_round_trips_and_uploads_with_running_tasks() {
+    for (latency_ms, upload_ms) in [(150, 0), (0, 900), (150, 600)] {
+        let mix =
+            Mix { latency_ms, upload_ms, ..Mix::on(&[host(2), host(2)]).with_pipeline([job(60), job(60), job(60)]) };
+        let makespan_ms = makespan_ms(&run(&mix));
+        assert!(
+            makespan_ms < 45 * 1_150,
+            "{makespan_ms} ms with {latency_ms} ms of latency and {upload_ms} ms per upload"
+        );
+    }
+}
+
+#[test]
+fn deep_queue_is_recalled_when_its_tasks_turn_out_long() {
+    let misleading_job = MixJob { durations_ms: [vec![1; 5], vec![1_000; 60]].concat(), ..job(0) };
+    let mix = Mix::on(&[host(2)]).with_chain(4, &MixJob { priority: 1, ..job(1) }).with(misleading_job);
+    assert_near(6, &mix, end_of(JOB_3));
+}

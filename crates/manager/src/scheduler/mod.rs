@@ -1,0 +1,140 @@
+//! Decides which queued task starts next, and on which worker.
+//!
+//! The scheduler reads a [`SchedulerView`] and returns [`Decision`]s, which the manager carries out. It knows nothing
+//! of failures, services or recovery: [`Eligibility`] tells it which tasks and workers it may use.
+//!
+//! - [`estimates`]: how long each job takes, and how many of its tasks the cluster can run at once.
+//! - [`ranking`]: the order of the jobs, which follows from those estimates.
+//! - [`placement`]: finds the first task in that order that fits on a worker.
+//! - [`reservations`]: keeps later tasks from taking the resources that an earlier task waits for.
+//! - [`worker_queues`]: how many tasks a worker gets in advance, and when they are taken back.
+
+mod estimates;
+mod placement;
+mod ranking;
+mod reservations;
+mod worker_queues;
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use titan_proto::id::{JobId, TaskId};
+use titan_proto::time::Timestamp;
+
+use crate::event::{HostId, WorkerId};
+use crate::state::jobs::JobTable;
+use crate::state::locality::LocalityTable;
+use crate::state::queue::{QueueEntry, TaskQueue};
+use crate::state::workers::WorkerTable;
+use crate::worker::Worker;
+pub(crate) use placement::Planner;
+use ranking::Ranking;
+pub(crate) use reservations::Reservation;
+use reservations::ReservationTable;
+
+/// A shorter task frees its resources before its commit, which would take a large part of its time.
+const MIN_RUN_TIME_FOR_COMMIT_WAIT: Duration = Duration::from_millis(200);
+
+/// The tasks and workers, as far as the scheduler may read them.
+#[derive(Clone, Copy)]
+pub(crate) struct SchedulerView<'a> {
+    pub(crate) now: Timestamp,
+    pub(crate) jobs: &'a JobTable,
+    pub(crate) queue: &'a TaskQueue,
+    pub(crate) locality: &'a LocalityTable,
+    pub(crate) workers: &'a WorkerTable,
+    /// Number of hosts that are up or starting.
+    pub(crate) host_count: u64,
+}
+
+/// The restrictions on placement that have nothing to do with capacity.
+pub(crate) trait Eligibility {
+    /// Returns true if a queued task waits for nothing but a worker.
+    fn may_start(&self, task: TaskId) -> bool;
+
+    /// Returns true if a worker may get any task now.
+    fn may_use(&self, worker: &Worker) -> bool;
+
+    /// Returns a predicate for the workers that may get a task once they have room for it.
+    fn worker_filter(&self, task: TaskId) -> impl Fn(&Worker) -> bool;
+
+    /// Returns a host that a task should use only if no other has a free slot.
+    fn last_choice(&self, task: TaskId) -> Option<HostId>;
+
+    /// Returns false if each start must be checked or timed individually.
+    fn allows_queueing(&self) -> bool;
+
+    /// Returns true if a task may wait on a worker behind `depth` others per slot.
+    fn may_queue(&self, task: TaskId, worker: &Worker, depth: u32) -> bool;
+}
+
+#[derive(Debug)]
+pub(crate) enum Decision {
+    /// Assign an attempt of the task to the worker.
+    Start(TaskId, WorkerId),
+    Reserve(WorkerId, Reservation),
+    CancelReservation(WorkerId, QueueEntry),
+}
+
+/// What the scheduler remembers between decisions. None of it is journaled, because it only affects the order of tasks.
+#[derive(Debug, Default)]
+pub(crate) struct Scheduler {
+    ranking: Ranking,
+    reservations: ReservationTable,
+    /// The tasks whose successors become ready with their commit, each with the time until which it keeps its
+    /// resources for them. Otherwise a lower-ranked task would always take the slot first.
+    commit_waits: BTreeMap<WorkerId, Vec<(TaskId, Timestamp)>>,
+}
+
+impl Scheduler {
+    pub(crate) fn planner<'a, E: Eligibility>(&'a self, view: SchedulerView<'a>, eligibility: &'a E) -> Planner<'a, E> {
+        Planner { scheduler: self, view, eligibility }
+    }
+
+    /// Returns a new ranking, if enough has changed to justify its cost.
+    pub(crate) fn revised_ranking(&self, view: SchedulerView<'_>) -> Option<Ranking> {
+        self.ranking.is_outdated(view).then(|| Ranking::new(view))
+    }
+
+    pub(crate) fn set_ranking(&mut self, ranking: Ranking) {
+        self.ranking = ranking;
+    }
+
+    /// Returns the position of a job in the order in which jobs start, from 0.
+    pub(crate) fn position(&self, job: JobId) -> u32 {
+        self.ranking[job].position
+    }
+
+    /// Records a decision, before the manager carries it out.
+    pub(crate) fn record(&mut self, decision: &Decision, queue: &TaskQueue) {
+        match decision {
+            Decision::Start(task, worker) => self.reservations.consume(*worker, queue.entry_of(*task)),
+            Decision::Reserve(worker, reservation) => self.reservations.insert(*worker, reservation.clone()),
+            Decision::CancelReservation(worker, entry) => self.reservations.remove(*worker, *entry),
+        }
+    }
+
+    /// Records that a task with dependents has exited after `run_time`, and that its outputs are being committed.
+    pub(crate) fn start_commit_wait(&mut self, task: TaskId, worker: WorkerId, run_time: Duration, now: Timestamp) {
+        if run_time >= MIN_RUN_TIME_FOR_COMMIT_WAIT {
+            // Without the wait, the successor would wait for another task to finish, which takes about half a run time.
+            self.commit_waits.entry(worker).or_default().push((task, now + run_time / 2));
+        }
+    }
+
+    pub(crate) fn expire_commit_waits(&mut self, jobs: &JobTable, now: Timestamp) {
+        for waits in self.commit_waits.values_mut() {
+            waits.retain(|(task, deadline)| now < *deadline && jobs.commits().contains_key(task));
+        }
+        self.commit_waits.retain(|_, waits| !waits.is_empty());
+    }
+
+    pub(crate) fn next_deadline(&self) -> Option<Timestamp> {
+        self.commit_waits.values().flatten().map(|(_, deadline)| *deadline).min()
+    }
+
+    #[cfg(test)]
+    pub(crate) fn reservations(&self) -> impl Iterator<Item = (WorkerId, &Reservation)> {
+        self.reservations.iter()
+    }
+}
