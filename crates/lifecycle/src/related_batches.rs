@@ -1,4 +1,4 @@
-//! Finds other batches of the same batch file, to reuse their results and to warn about conflicting outputs.
+//! Finds other batches of the same batch file, to reuse their results and durations, and to warn about conflicting outputs.
 
 use titan_config::text::pluralize;
 use titan_config::values::combine::ValueRow;
@@ -12,7 +12,7 @@ use titan_store::history::HistoryReader;
 use titan_store::owner::BatchOwner;
 use titan_store::specification::reject_legacy;
 use titan_store::view::BatchOverview;
-use titan_store::{BatchStore, StoredBatch};
+use titan_store::{BatchStore, StoredBatch, job_durations};
 
 use crate::frontend::Frontend;
 
@@ -48,6 +48,17 @@ pub(crate) fn reusable_results(batch: &Batch, store: &BatchStore, frontend: &dyn
     }
     let idle_batches: Vec<StoredBatch> = find(batch, store, frontend).map(|(other, _)| other).filter(is_idle).collect();
     ReuseCache::from_batches(idle_batches.iter(), &batch.root)
+}
+
+/// Gives a batch of several jobs the durations from the newest batch that has recorded any.
+pub(crate) fn inherit_durations(batch: &mut Batch, store: &BatchStore, frontend: &dyn Frontend) {
+    if batch.jobs.len() < 2 {
+        return;
+    }
+    let durations = find(batch, store, frontend).find_map(|(other, _)| job_durations::read(&other.path));
+    if let BatchKind::File(file) = &mut batch.kind {
+        file.earlier_durations_us = durations.unwrap_or_default();
+    }
 }
 
 /// Returns the outputs of the newest batch that has an entire job, and of the single tasks that were run after it.
@@ -173,6 +184,21 @@ mod tests {
         let batch = batch_of_file(&dir.path().join("b.toml"));
         let ids: Vec<BatchId> = find(&batch, &store, &Warnings::default()).map(|(other, _)| other.id).collect();
         assert_eq!(ids, [same_file.id().clone()]);
+    }
+
+    #[test]
+    fn durations_come_from_intact_record_of_same_file() {
+        let dir = tempfile::tempdir().unwrap();
+        let store = BatchStore::new(dir.path());
+        let mut batch = Batch { jobs: vec![Default::default(); 2], ..batch_of_file(Path::new("/p/b.toml")) };
+        let [intact, damaged, _unfinished] = [(); 3].map(|()| start(&store, batch.clone()));
+        let other_file = start(&store, batch_of_file(Path::new("/q/b.toml")));
+        job_durations::write(intact.path(), &[("a".to_owned(), 1)].into()).unwrap();
+        job_durations::write(other_file.path(), &[("a".to_owned(), 2)].into()).unwrap();
+        std::fs::write(damaged.path().join("durations"), r#"{"a":3"#).unwrap();
+        inherit_durations(&mut batch, &store, &Warnings::default());
+        let BatchKind::File(file) = batch.kind else { panic!("expected a batch file") };
+        assert_eq!(file.earlier_durations_us, [("a".to_owned(), 1)].into());
     }
 
     #[test]

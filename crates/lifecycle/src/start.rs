@@ -40,12 +40,13 @@ pub struct NewBatch(pub OpenBatch);
 
 impl NewBatch {
     pub fn create(
-        batch: Batch,
+        mut batch: Batch,
         options: StartOptions<'_>,
         frontend: Arc<dyn Frontend>,
     ) -> Result<Self, LifecycleError> {
         let store = BatchStore::locate(options.batch_dir)?;
         inspect(&batch, &store, &options, &*frontend)?;
+        related_batches::inherit_durations(&mut batch, &store, &*frontend);
         let reuse_cache = related_batches::reusable_results(&batch, &store, &*frontend);
         let header = BatchHeader {
             name: batch.name.clone(),

@@ -21,7 +21,7 @@
 //! - [`json`]: the JSON Lines form in which commands print all of these.
 //! - [`incremental_sync`]: files with incremental writeback.
 //! - [`saved_pipe`]: piped input, saved to disk; [`values`]: reads a job's values from its sources.
-//! - [`task_count`]: the number of tasks, before all values are read.
+//! - [`task_count`]: the number of tasks, before all values are read; [`job_durations`]: how long they took.
 //! - [`versions`]: earlier versions of project files that tasks may still need; [`hash`]: content hashes.
 //! - [`saved_output`]: the output of a detached batch; [`unfetched`]: what `titan fetch` has yet to download.
 //! - [`known_hosts`]: the hosts with which a batch was resumed.
@@ -76,6 +76,7 @@ pub mod hints;
 pub mod history;
 pub mod host_status;
 pub mod incremental_sync;
+pub mod job_durations;
 pub mod journal;
 pub mod json;
 pub mod known_hosts;

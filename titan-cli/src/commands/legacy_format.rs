@@ -104,7 +104,7 @@ pub(crate) fn batch_file_info(encoded_record: &[u8]) -> Option<BatchFileInfo> {
         display_path: path.clone(),
         path,
         content_hash: BlobId::of(&file.text),
-        arguments: Vec::new(),
+        ..BatchFileInfo::default()
     })
 }
 

@@ -355,6 +355,13 @@ impl<'a> BatchCore<'a> {
         self.report.write_error = self.report.write_error.take().or(self.delivery_error.take());
     }
 
+    /// Returns the report of a run that has ended on this machine.
+    pub(super) fn into_report(self) -> RunReport {
+        let durations =
+            self.manager.job_durations().map(|(job, duration)| (job.to_owned(), duration.as_micros() as u64));
+        RunReport { job_durations_us: durations.collect(), ..self.report }
+    }
+
     /// Closes the sinks without finishing their outputs, because the batch continues on its hosts.
     pub(super) async fn detach(mut self) -> RunReport {
         self.report.disposition = BatchDisposition::Detached;

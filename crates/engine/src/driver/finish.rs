@@ -59,7 +59,7 @@ impl BatchDriver<'_> {
             self.directory.mark_results_printed();
         }
         self.wait_for_disconnect(join_set, deadline, is_aborted, shutdown).await;
-        self.core.report
+        self.core.into_report()
     }
 
     /// Drops the connections to the hosts that the next manager adopts. No goodbye message is sent, so their agents

@@ -125,7 +125,7 @@ impl<'a> JournalFollower<'a> {
         self.core.flush();
         self.core.finish_sinks(shutdown).await;
         self.core.stop_sinks().await;
-        self.core.report
+        self.core.into_report()
     }
 
     fn is_finished(&self) -> bool {

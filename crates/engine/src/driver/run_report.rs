@@ -8,6 +8,7 @@ use std::time::Duration;
 use kernels::SinkReport;
 use titan_manager::{BatchCompletion, HostId};
 use titan_project::files::OutputReport;
+use titan_spec::batch::JobDurations;
 use titan_store::shutdown::ShutdownReason;
 
 /// The state of a batch after a run, independent of the outcomes of its tasks.
@@ -57,6 +58,7 @@ pub struct RunReport {
     pub unmet_requirements: Option<String>,
     /// IDs of the Slurm jobs and Kubernetes pods whose cancellation was not confirmed.
     pub unreleased_allocations: Vec<String>,
+    pub job_durations_us: JobDurations,
     pub output_report: OutputReport,
     /// The output files that were committed (moved to their destinations) if the batch succeeded, or the error from
     /// committing them.
@@ -100,6 +102,7 @@ impl Default for RunReport {
             unconfirmed_hosts: BTreeMap::new(),
             unmet_requirements: None,
             unreleased_allocations: Vec::new(),
+            job_durations_us: JobDurations::new(),
             output_report: OutputReport::default(),
             output_files: Ok(Vec::new()),
         }

@@ -10,10 +10,11 @@ use titan_project::snapshot::InputSnapshot;
 use titan_proto::id::{JobId, TaskId};
 use titan_spec::batch::{Batch, RunSpec};
 use titan_spec::paths::path_from_bytes;
+use titan_store::dir::BatchDir;
 use titan_store::journal::RecoveryScope;
-use titan_store::mailbox;
 use titan_store::request::{RequestEnvelope, RequestSender};
 use titan_store::shutdown::ShutdownReceiver;
+use titan_store::{job_durations, mailbox};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
@@ -55,6 +56,7 @@ impl<'a> PreparedBatch<'a> {
             let (request_sender, requests) = RequestSender::channel();
             let batch_future = self.drive(observer, sink_thread, committer.versions.clone(), requests, shutdown);
             let report = mailbox::serve_during(directory.path(), request_sender, batch_future).await?;
+            save_durations(&report, batch, directory);
             Ok(commit_and_report_outputs(report, kernel_outputs, &committer, batch))
         })
     }
@@ -113,6 +115,7 @@ impl<'a> PreparedBatch<'a> {
             let follower =
                 JournalFollower::new(batch_core, job_tasks, committer.versions.clone(), rows, task_finished_at_ms);
             let report = follower.run(initial_events, downloads, shutdown).await;
+            save_durations(&report, self.batch, self.directory);
             Ok(commit_and_report_outputs(report, kernel_outputs, &committer, self.batch))
         })
     }
@@ -192,6 +195,16 @@ impl<'a> PreparedBatch<'a> {
         let services = self.batch.jobs.iter().filter_map(|job| job.service.as_ref());
         let margin = if self.batch.has_checkpoints() { CHECKPOINT_TIMEOUT } else { STOP_MARGIN };
         self.batch.settings.kill_after + margin + services.map(|service| service.stop_timeout).sum::<Duration>()
+    }
+}
+
+/// Saves the jobs' durations for the next run. A single job, as with `--only`, must not hide those of a whole run.
+fn save_durations(report: &RunReport, batch: &Batch, directory: &BatchDir) {
+    if batch.jobs.len() < 2 || report.job_durations_us.is_empty() {
+        return;
+    }
+    if let Err(error) = job_durations::write(directory.path(), &report.job_durations_us) {
+        tracing::info!(%error, "cannot save the durations of the jobs");
     }
 }
 

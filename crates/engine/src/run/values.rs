@@ -1,6 +1,7 @@
 //! Connects the jobs of a batch to their values: those that the journal has, and those that are still to be read.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use titan_config::Error;
 use titan_config::values::ignore_warnings;
@@ -8,7 +9,7 @@ use titan_config::values::split::InputChunk;
 use titan_manager::journal::JournalEntry;
 use titan_manager::{JobSpec, ManagerRecord};
 use titan_proto::id::{JobId, TaskId};
-use titan_spec::batch::{JobValues, ValueLists};
+use titan_spec::batch::{BatchKind, JobValues, ValueLists};
 use titan_spec::order::TaskOrder;
 use titan_store::saved_pipe::SavedPipe;
 use titan_store::values;
@@ -52,11 +53,16 @@ impl PreparedBatch<'_> {
 
     /// Returns the jobs to submit to the manager, with the rows and the joins that are known.
     pub(super) fn job_specs(&self, order: &TaskOrder) -> Vec<JobSpec> {
-        let complete = |(id, job): (JobId, &PreparedJob)| match order.task_count_and_joins(id) {
-            Some((task_count, joins)) => {
-                JobSpec { task_count, joins: joins.clone(), awaits_rows: false, ..job.spec.clone() }
+        let earlier_duration = |name: &str| match &self.batch.kind {
+            BatchKind::File(file) => file.earlier_durations_us.get(name).copied().map(Duration::from_micros),
+            BatchKind::Kernel | BatchKind::Command => None,
+        };
+        let complete = |(id, job): (JobId, &PreparedJob)| {
+            let spec = JobSpec { expected_duration: earlier_duration(&job.spec.name), ..job.spec.clone() };
+            match order.task_count_and_joins(id) {
+                Some((task_count, joins)) => JobSpec { task_count, joins: joins.clone(), awaits_rows: false, ..spec },
+                None => spec,
             }
-            None => job.spec.clone(),
         };
         (0..).map(JobId).zip(&self.jobs).map(complete).collect()
     }

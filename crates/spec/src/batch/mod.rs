@@ -30,6 +30,7 @@ pub mod packing;
 pub mod service;
 pub mod update;
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -113,7 +114,13 @@ pub struct BatchFileInfo {
     /// The `--set` and `--env` arguments, which a command needs in order to run the same tasks again.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub arguments: Vec<String>,
+    /// The durations from the last run of the file.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub earlier_durations_us: JobDurations,
 }
+
+/// The mean duration of each job's tasks in microseconds, by the job's name.
+pub type JobDurations = BTreeMap<String, u64>;
 
 /// Scheduling settings of one batch.
 ///

@@ -89,7 +89,7 @@ impl BatchFile {
     pub fn info(&self, path: &Path, display_path: &Path) -> BatchFileInfo {
         let content_hash = BlobId::of(&self.text);
         let path = std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
-        BatchFileInfo { path, display_path: display_path.to_owned(), content_hash, arguments: Vec::new() }
+        BatchFileInfo { path, display_path: display_path.to_owned(), content_hash, ..BatchFileInfo::default() }
     }
 
     /// Returns `self` if `errors` is empty. Otherwise, returns a report of all errors, with excerpts from the file.
