@@ -57,13 +57,27 @@ fn spawn_script(script: &CStr) -> (SpawnedProcess, ProcessTree, BufReader<File>)
 fn tree_includes_descendants_in_other_process_groups() {
     let (process, tree, mut stdout) = spawn_script(c"set -m; sleep 600 & echo started; wait");
     wait_until(|| tree.process_names().unwrap().contains("sleep"));
-    wait_until(|| tree.resident_bytes().unwrap() > 100_000);
+    wait_until(|| tree.memory_above(100_000).unwrap().is_some());
     assert_eq!(tree::descendants(process.pid).unwrap().len(), 1);
     tree.signal(Signal::KILL);
     assert!(is_readable(&process.exit_fd, TIMEOUT));
     assert_eq!(stdout.read(&mut [0]).unwrap(), 0, "sleep has closed the pipe");
     wait_until(|| tree.has_exited());
     assert!(!process.wait().unwrap().status.success());
+}
+
+#[test]
+#[cfg(all(target_os = "linux", not(feature = "portable")))]
+fn pages_that_processes_share_count_once() {
+    const TEXT_BYTES: u64 = 8_000_000;
+    // Each of the 16 subshells inherits the text. Bash may hold a few copies of it.
+    let (process, tree, _stdout) =
+        spawn_script(c"printf -v text %8000000s; for _ in {1..16}; do (sleep 600; :) & done; echo started; wait");
+    let is_exceeded =
+        [TEXT_BYTES, 10 * TEXT_BYTES].map(|limit_bytes| tree.memory_above(limit_bytes).unwrap().is_some());
+    tree.signal(Signal::KILL);
+    process.wait().unwrap();
+    assert_eq!(is_exceeded, [true, false]);
 }
 
 #[test]

@@ -46,6 +46,10 @@ use crate::suspension::SuspendAwareStopwatch;
 /// Without cgroups, memory usage has to be polled, because an rlimit would restrict virtual address space rather than
 /// resident memory.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// The minimum pause after a memory measurement, as a multiple of its duration. Measuring many gigabytes of shared
+/// memory would otherwise occupy a core.
+const MEMORY_PAUSE_FACTOR: u32 = 10;
+const MAX_MEMORY_PAUSE: Duration = Duration::from_secs(2);
 /// Polling interval while output that spilled to disk is waiting to be forwarded.
 const BACKLOG_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// How long to pause reading after one output pipe closes. A process that closes a pipe is usually exiting, and its
@@ -115,6 +119,8 @@ struct RunningCommand {
     pipe_just_closed: bool,
     tree: TaskProcessTree,
     started: Instant,
+    /// The earliest time at which the memory usage is measured again.
+    next_memory_check: Instant,
     /// The task's working directory, or `None` if it inherits the agent's.
     working_dir: Option<PathBuf>,
     /// A termination request that has not been acted on yet.
@@ -193,6 +199,7 @@ fn start_command(
         pipe_just_closed: false,
         tree,
         started: Instant::now(),
+        next_memory_check: Instant::now(),
         working_dir,
         requested_termination,
         checkpoint_thread,
@@ -425,11 +432,14 @@ impl RunningCommand {
         if let Some((_, termination)) = deadline.filter(|(deadline, _)| now >= *deadline) {
             return Some(termination.clone());
         }
-        let limit_bytes = attempt.job.spec.memory_bytes;
-        let measurement = self.needs_memory_polling(attempt).then(|| self.tree.processes.resident_bytes())?;
+        if !self.needs_memory_polling(attempt) || now < self.next_memory_check {
+            return None;
+        }
+        let measurement = self.tree.processes.memory_above(attempt.job.spec.memory_bytes);
+        self.next_memory_check = Instant::now() + (now.elapsed() * MEMORY_PAUSE_FACTOR).min(MAX_MEMORY_PAUSE);
         let used_bytes =
             measurement.inspect_err(|error| attempt.warn(format!("memory limits are not enforced: {error}"))).ok()?;
-        (used_bytes > limit_bytes).then_some(TerminationReason::MemoryLimitExceeded { used_bytes })
+        used_bytes.map(|used_bytes| TerminationReason::MemoryLimitExceeded { used_bytes })
     }
 
     /// Returns true if the task has a memory limit that no cgroup enforces.

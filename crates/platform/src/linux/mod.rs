@@ -6,6 +6,7 @@ pub mod cores;
 pub mod executable;
 pub mod fs;
 pub(crate) mod machine;
+mod memory;
 pub(crate) mod network;
 pub(crate) mod spawn;
 mod tag;

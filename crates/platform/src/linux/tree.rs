@@ -17,6 +17,7 @@ use rustix::process::{
     wait, waitpid,
 };
 
+use super::memory;
 use super::tag::TaskTag;
 
 /// Delay between kill passes. Each pass finds the children that were forked during the previous pass.
@@ -59,12 +60,19 @@ impl ProcessTree {
         Ok(self.members().into_iter().filter(|pid| *pid != self.root && !is_dead(*pid)).filter_map(read_name).collect())
     }
 
-    /// Returns the total resident memory of all processes. Shared pages are counted once per process.
-    pub fn resident_bytes(&self) -> io::Result<u64> {
-        let resident_pages = |pid: Pid| -> Option<u64> {
-            fs::read_to_string(format!("/proc/{pid}/statm")).ok()?.split_ascii_whitespace().nth(1)?.parse().ok()
+    /// Returns the memory that the processes use, if it exceeds `limit_bytes`. Pages that they share count once.
+    pub fn memory_above(&self, limit_bytes: u64) -> io::Result<Option<u64>> {
+        let members = self.members();
+        // The total RSS is an upper limit, and much cheaper to read.
+        if members.iter().copied().map(memory::resident_bytes).sum::<u64>() <= limit_bytes {
+            return Ok(None);
+        }
+        let has_own_memory = |pid: &Pid| {
+            let parent = read_stat(*pid).and_then(|stat| stat.parent);
+            !parent.is_some_and(|parent| memory::share_address_space(parent, *pid))
         };
-        Ok(self.members().into_iter().filter_map(resident_pages).sum::<u64>() * rustix::param::page_size() as u64)
+        let used_bytes = memory::total_proportional_bytes(members.into_iter().filter(has_own_memory));
+        Ok((used_bytes > limit_bytes).then_some(used_bytes))
     }
 
     /// Sends `signal` to each process once. For SIGKILL, this also waits for container monitors (Podman's `conmon`) to
@@ -162,6 +170,7 @@ struct ProcStat {
     is_zombie: bool,
     /// Whether the process is running or waiting for disk I/O.
     is_busy: bool,
+    parent: Option<Pid>,
     process_group: Pid,
     is_session_leader: bool,
 }
@@ -173,10 +182,11 @@ fn read_stat(pid: Pid) -> Option<ProcStat> {
     let state = fields.next()?;
     let is_zombie = matches!(state, "Z" | "X");
     let is_busy = matches!(state, "R" | "D");
+    let parent = parse_pid(fields.next()?);
     // The group is -1 while a process is being torn down.
-    let process_group = parse_pid(fields.nth(1)?)?;
+    let process_group = parse_pid(fields.next()?)?;
     let is_session_leader = fields.next().and_then(parse_pid) == Some(pid);
-    Some(ProcStat { is_zombie, is_busy, process_group, is_session_leader })
+    Some(ProcStat { is_zombie, is_busy, parent, process_group, is_session_leader })
 }
 
 fn read_name(pid: Pid) -> Option<String> {

@@ -54,9 +54,11 @@ impl ProcessTree {
         Ok(names.into_iter().flatten().collect())
     }
 
-    /// Returns the total resident memory of all processes. Shared pages are counted once per process.
-    pub fn resident_bytes(&self) -> io::Result<u64> {
-        Ok(self.scan_members(MAX_MEASUREMENT_AGE, |entry| entry.resident_bytes)?.into_iter().sum())
+    /// Returns the memory that the processes use, if it exceeds `limit_bytes`. A shared page counts for each process,
+    /// because `ps` does not show which pages are shared.
+    pub fn memory_above(&self, limit_bytes: u64) -> io::Result<Option<u64>> {
+        let used_bytes: u64 = self.scan_members(MAX_MEASUREMENT_AGE, |entry| entry.resident_bytes)?.into_iter().sum();
+        Ok((used_bytes > limit_bytes).then_some(used_bytes))
     }
 
     /// Sends `signal` to each process once. If `ps` fails, the groups that are already known, including the root's,
