@@ -68,6 +68,33 @@ fn two_batches_get_different_gpus() {
 }
 
 #[test]
+fn nested_batch_uses_the_gpu_of_its_task() {
+    let env = gpu_env("gpus = [1]");
+    let inner = "$titan map --gpus 1 printenv ::: CUDA_VISIBLE_DEVICES";
+    let output = env.run_sh(&format!("{WITH_FAKE_GPUS} $titan map --cluster c.toml --gpus 1 -n0 -s \"{inner}\" ::: 1"));
+    assert_eq!(output.assert_exit_code(0).stdout_text(), "1\n");
+}
+
+#[test]
+fn undetected_gpu_is_locked_within_its_slurm_job() {
+    let env = gpu_env("gpus = [0]");
+    let script = format!("echo {{}} >>{}; {}", env.path("begun").display(), env.blocking_script());
+    let spawn_in_job = |job: u32| {
+        let job_env = format!("SLURM_JOB_GPUS={}{job}", std::process::id());
+        let command = format!("{job_env} $titan map --cluster c.toml --gpus 1 -s '{script}' ::: {job}");
+        TestProcess::spawn(&mut env.sh_command(&command))
+    };
+    let [first, second] = [1, 2].map(spawn_in_job);
+    wait_for_started_tasks(&env, 2);
+    let mut third = spawn_in_job(1);
+    third.wait_for_stderr("GPU 0 is reserved by another batch");
+    env.unblock_tasks();
+    for batch in [first, second, third] {
+        batch.wait().assert_exit_code(0);
+    }
+}
+
+#[test]
 fn failed_query_fails_no_queued_task() {
     let env = gpu_env("");
     let batch = spawn_blocking_batch(&env, "$(seq 8)");

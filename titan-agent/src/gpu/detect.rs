@@ -1,5 +1,6 @@
 //! Detects a host's GPUs with the vendor tools `nvidia-smi`, and `amd-smi` or its predecessor `rocm-smi`.
 
+use super::amd::AmdTables;
 pub use super::device::{GpuDevice, GpuVendor};
 use super::device::{MIN_COMPUTE_MEMORY_MIB, program_name};
 use super::mig::MigPartitions;
@@ -22,8 +23,9 @@ if [ "${list#*MIG-}" != "$list" ]; then echo "$list"; query nvidia-smi | tr -s '
 fi
 if command -v amd-smi >/dev/null && echo '[amd-smi]' && query amd-smi metric --mem-usage --csv; then
     echo '[amd-names]'; query amd-smi static --asic --csv
+    echo '[amd-ids]'; query amd-smi list -e --csv || query amd-smi list --csv || echo '[failed]'
 elif command -v rocm-smi >/dev/null; then
-    echo '[amd]'; query rocm-smi --showproductname --showmeminfo vram --csv || echo '[failed]'
+    echo '[amd]'; query rocm-smi --showproductname --showmeminfo vram --showbus --showuniqueid --csv || echo '[failed]'
 elif command -v amd-smi >/dev/null; then
     echo '[failed]'
 fi
@@ -45,30 +47,23 @@ impl GpuInventory {
     pub fn parse<'l>(lines: impl Iterator<Item = &'l str>) -> Self {
         let mut inventory = Self::default();
         let mut section = "";
-        let mut amd_header = Vec::new();
+        let mut amd_tables = AmdTables::default();
         let mut mig_partitions = MigPartitions::default();
         for line in lines.map(str::trim) {
             match (section, line) {
                 (_, "[failed]") => inventory.has_failed_query = true,
-                (_, "[nvidia]" | "[processes]" | "[mig]" | "[amd]" | "[amd-smi]" | "[amd-names]") => {
+                (_, "[nvidia]" | "[processes]" | "[mig]" | "[amd]" | "[amd-smi]" | "[amd-names]" | "[amd-ids]") => {
                     (section, inventory.has_vendor_tool) = (line, true);
                 }
                 ("[nvidia]", _) => inventory.devices.extend(parse_nvidia_device(line)),
                 ("[processes]", _) => drop(inventory.add_process(line)),
                 ("[mig]", _) => drop(mig_partitions.parse_line(line)),
-                ("[amd-smi]" | "[amd-names]", _) if line.starts_with("gpu,") => amd_header = line.split(',').collect(),
-                ("[amd-smi]", _) => inventory.devices.extend(parse_amd_smi_device(&amd_header, line)),
-                ("[amd-names]", _) => drop(inventory.set_amd_name(&amd_header, line)),
-                ("[amd]", _) if line.starts_with("device,") => amd_header = line.split(',').collect(),
-                ("[amd]", _) => inventory.devices.extend(parse_amd_device(&amd_header, line)),
+                ("[amd]" | "[amd-smi]" | "[amd-names]" | "[amd-ids]", _) => amd_tables.parse_line(line),
                 _ => {}
             }
         }
-        let expand_mig = |device: GpuDevice| match device.vendor {
-            GpuVendor::Nvidia => mig_partitions.expand(device),
-            GpuVendor::Amd => vec![device],
-        };
-        inventory.devices = inventory.devices.into_iter().flat_map(expand_mig).collect();
+        inventory.devices = inventory.devices.into_iter().flat_map(|gpu| mig_partitions.expand(gpu)).collect();
+        inventory.devices.extend(amd_tables.devices());
         inventory
     }
 
@@ -77,13 +72,11 @@ impl GpuInventory {
         self.devices.iter().any(|device| device.mig_uuid.is_some())
     }
 
-    /// Names a device from a row of `amd-smi static`. Returns `None` if the row is malformed or the device is unknown.
-    fn set_amd_name(&mut self, header: &[&str], line: &str) -> Option<()> {
-        let index: u32 = csv_column(header, line, "gpu")?.parse().ok()?;
-        let name = csv_column(header, line, "market_name").filter(|name| *name != "N/A")?;
-        let device = self.devices.iter_mut().find(|device| (device.vendor, device.index) == (GpuVendor::Amd, index))?;
-        name.clone_into(&mut device.name);
-        Some(())
+    /// Returns true if this inventory lists or identifies fewer devices than `other`.
+    pub(super) fn is_less_complete_than(&self, other: &Self) -> bool {
+        let identified_count =
+            |inventory: &Self| inventory.devices.iter().filter(|device| device.hardware_id.is_some()).count();
+        self.devices.len() < other.devices.len() || identified_count(self) < identified_count(other)
     }
 
     /// Adds a row of the `[processes]` section to its device. Returns `None` if the row is malformed, the device is
@@ -125,56 +118,13 @@ fn parse_nvidia_device(line: &str) -> Option<GpuDevice> {
     Some(GpuDevice {
         vendor: GpuVendor::Nvidia,
         index,
+        runtime_index: index,
+        hardware_id: uuid.starts_with("GPU-").then(|| uuid.clone()),
         uuid,
         mig_uuid: None,
         name,
         memory_bytes,
         used_bytes,
-        processes: Vec::new(),
-    })
-}
-
-/// Returns a field of a CSV row. Columns are looked up by name, because their order and capitalization differ between
-/// ROCm versions.
-fn csv_column<'l>(header: &[&str], line: &'l str, name: &str) -> Option<&'l str> {
-    let mut is_quoted = false;
-    let is_separator = |character: char| {
-        is_quoted ^= character == '"';
-        character == ',' && !is_quoted
-    };
-    let position = header.iter().position(|title| title.eq_ignore_ascii_case(name))?;
-    line.split(is_separator).nth(position).map(|field| field.trim_matches('"'))
-}
-
-/// Parses a CSV row from `amd-smi metric`, which reports sizes in MiB.
-fn parse_amd_smi_device(header: &[&str], line: &str) -> Option<GpuDevice> {
-    let size_bytes = |name: &str| {
-        csv_column(header, line, name).and_then(|mib| mib.parse::<u64>().ok()).unwrap_or(0).saturating_mul(1 << 20)
-    };
-    Some(GpuDevice {
-        vendor: GpuVendor::Amd,
-        index: csv_column(header, line, "gpu")?.parse().ok()?,
-        uuid: String::new(),
-        mig_uuid: None,
-        name: "AMD GPU".to_owned(),
-        memory_bytes: size_bytes("total_vram"),
-        used_bytes: size_bytes("used_vram"),
-        processes: Vec::new(),
-    })
-}
-
-/// Parses a CSV row from `rocm-smi`.
-fn parse_amd_device(amd_header: &[&str], line: &str) -> Option<GpuDevice> {
-    let column = |name: &str| csv_column(amd_header, line, name);
-    let parse_size = |name: &str| column(name).and_then(|value| value.parse().ok()).unwrap_or(0);
-    Some(GpuDevice {
-        vendor: GpuVendor::Amd,
-        index: column("device")?.strip_prefix("card")?.parse().ok()?,
-        uuid: String::new(),
-        mig_uuid: None,
-        name: column("Card Series").unwrap_or("AMD GPU").to_owned(),
-        memory_bytes: parse_size("VRAM Total Memory (B)"),
-        used_bytes: parse_size("VRAM Total Used Memory (B)"),
         processes: Vec::new(),
     })
 }

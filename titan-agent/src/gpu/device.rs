@@ -26,8 +26,13 @@ pub struct GpuDevice {
     pub vendor: GpuVendor,
     /// The index of the physical GPU, as reported by the vendor tool.
     pub index: u32,
-    /// The physical GPU's UUID; empty if unknown.
+    /// The index that selects the physical GPU in a visibility variable. On AMD, it can differ from `index`.
+    pub runtime_index: u32,
+    /// The UUID that selects the physical GPU in a visibility variable; empty if unknown.
     pub uuid: String,
+    /// Identifies the device in all containers and Slurm jobs of the machine: the UUID of an NVIDIA device, or the PCI
+    /// address of an AMD device.
+    pub hardware_id: Option<String>,
     /// The UUID of the MIG instance, or `None` for a physical GPU.
     pub mig_uuid: Option<String>,
     /// The model name.
@@ -48,7 +53,12 @@ impl GpuDevice {
 
     /// Returns the ID that selects this device in variables such as `CUDA_VISIBLE_DEVICES`. This is the index, except
     /// for MIG instances, which CUDA selects only by UUID.
-    pub(super) fn id(&self) -> String {
+    pub(super) fn selector(&self) -> String {
+        self.mig_uuid.clone().unwrap_or_else(|| self.runtime_index.to_string())
+    }
+
+    /// Returns the ID under which the vendor tool shows this device.
+    pub(super) fn label(&self) -> String {
         self.mig_uuid.clone().unwrap_or_else(|| self.index.to_string())
     }
 

@@ -95,6 +95,7 @@ impl MigPartitions {
         }
         let to_device = |instance: &MigInstance| GpuDevice {
             mig_uuid: Some(instance.uuid.clone()),
+            hardware_id: Some(instance.uuid.clone()),
             name: format!("{} MIG {}", gpu.name, instance.profile),
             memory_bytes: instance.memory_bytes,
             used_bytes: instance.used_bytes,

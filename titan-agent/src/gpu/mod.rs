@@ -5,8 +5,10 @@
 //! task may use. If those devices are assigned to other tasks, the task waits on this host. If they are occupied, the
 //! task returns to the manager's queue.
 
+mod amd;
 pub mod detect;
 mod device;
+mod identity;
 mod mig;
 mod reservation;
 #[cfg(test)]
@@ -25,8 +27,9 @@ use titan_proto::command::THOUSANDTHS_PER_GPU;
 use titan_proto::message::{AttemptOutcome, FailureCause, GpuStatus};
 
 use detect::{GpuDevice, GpuInventory};
-use reservation::GpuReservation;
-use visibility::{AllowedGpus, EnvLookup, canonical_id};
+use identity::GpuIdentity;
+use reservation::{GpuReservation, SCOPE_ENV, TaskScope};
+use visibility::{AllowedGpu, AllowedGpus, EnvLookup};
 
 /// Interval at which the monitor thread queries the GPUs.
 const MONITOR_INTERVAL: Duration = Duration::from_secs(2);
@@ -51,18 +54,22 @@ pub(crate) struct GpuAllocator {
     declared_count: OnceLock<u32>,
     /// The latest snapshot, and the time at which it was taken.
     cached_snapshot: Mutex<Option<(Instant, Arc<GpuSnapshot>)>>,
-    /// The assigned fraction of each device, in thousandths, keyed by [`canonical_id`].
-    assigned_thousandths: Mutex<BTreeMap<String, u32>>,
-    /// The reservation of each detected device in `assigned_thousandths`. Locked after that.
-    reservations: Mutex<BTreeMap<String, GpuReservation>>,
+    assigned: Mutex<BTreeMap<GpuIdentity, GpuUsage>>,
+}
+
+/// The use of a device by the agent's tasks.
+#[derive(Debug)]
+struct GpuUsage {
+    thousandths: u32,
+    _reservation: Option<GpuReservation>,
 }
 
 /// The state of the host's GPUs at the time of a query.
 #[derive(Debug, Default)]
 struct GpuSnapshot {
     inventory: GpuInventory,
-    /// Describes why each occupied device is unavailable, keyed by [`canonical_id`].
-    occupancy_reasons: BTreeMap<String, String>,
+    /// Describes the use of each device by processes outside the agent.
+    occupancy_reasons: BTreeMap<GpuIdentity, String>,
 }
 
 /// A task's GPU requirement.
@@ -70,15 +77,17 @@ struct GpuSnapshot {
 pub(crate) struct GpuRequest {
     /// The requested amount, in thousandths of a GPU.
     pub(crate) thousandths: u32,
-    /// Whether to avoid devices that processes outside Titan are using.
-    pub(crate) skip_occupied: bool,
+    /// Whether to avoid occupied devices, and to reserve the assigned ones. If not, only this batch's tasks count.
+    pub(crate) is_exclusive: bool,
 }
 
 /// The devices assigned to a task. They are released on drop.
 #[derive(Debug)]
 pub(crate) struct GpuAssignment {
     allocator: Arc<GpuAllocator>,
-    device_ids: Vec<String>,
+    devices: Vec<GpuIdentity>,
+    /// The locks that show nested batches which devices the task holds.
+    scope_locks: Vec<GpuReservation>,
     thousandths_per_device: u32,
     /// The environment variables that make only the assigned devices visible to the task.
     pub(crate) env_vars: Vec<(&'static str, String)>,
@@ -93,20 +102,21 @@ impl GpuAllocator {
 
     /// Spawns a thread that calls `report` with the initial GPU status, and again whenever the status changes.
     ///
-    /// The thread exits when `report` returns false, or after the first report if no vendor tool is installed.
+    /// The thread exits when `report` returns false, or after the first report if the host has neither a vendor tool
+    /// nor declared devices.
     pub(crate) fn spawn_monitor(
         self: &Arc<Self>,
         report: impl Fn(GpuStatus) -> bool + Send + 'static,
     ) -> io::Result<()> {
         let allocator = Arc::clone(self);
         let monitor_loop = move || {
+            reservation::remove_stale_locks();
             let mut last_status = None;
             loop {
                 let snapshot = allocator.snapshot();
                 let status = allocator.status(&snapshot, &|name| std::env::var(name).ok());
-                if (last_status.replace(status.clone()).as_ref() != Some(&status) && !report(status))
-                    || !snapshot.inventory.has_vendor_tool
-                {
+                let can_change = snapshot.inventory.has_vendor_tool || status.total > 0;
+                if (last_status.replace(status.clone()).as_ref() != Some(&status) && !report(status)) || !can_change {
                     return;
                 }
                 thread::sleep(MONITOR_INTERVAL);
@@ -117,18 +127,12 @@ impl GpuAllocator {
 
     fn status(&self, snapshot: &GpuSnapshot, get_env: EnvLookup<'_>) -> GpuStatus {
         let allowed_gpus = AllowedGpus::resolve(&snapshot.inventory, self.declared_count.get().copied(), get_env);
-        let assigned_thousandths = lock(&self.assigned_thousandths);
+        let assigned = lock(&self.assigned);
         // Skip devices that are assigned to tasks, because the manager already accounts for them.
-        let unassigned_ids = allowed_gpus
-            .ids
-            .iter()
-            .map(|id| canonical_id(&snapshot.inventory, id))
-            .filter(|device_id| !assigned_thousandths.contains_key(device_id));
-        let reasons: Vec<String> = unassigned_ids
-            .filter_map(|device_id| Some(format!("GPU {device_id} {}", snapshot.occupancy_reasons.get(&device_id)?)))
-            .collect();
+        let unassigned = allowed_gpus.devices.iter().filter(|gpu| !assigned.contains_key(&gpu.identity));
+        let reasons: Vec<String> = unassigned.filter_map(|gpu| snapshot.describe_occupancy(gpu, &assigned)).collect();
         let reason = reasons[..reasons.len().min(MAX_REPORTED_DEVICES)].join(", ");
-        GpuStatus { total: allowed_gpus.ids.len() as u32, occupied: reasons.len() as u32, reason }
+        GpuStatus { total: allowed_gpus.devices.len() as u32, occupied: reasons.len() as u32, reason }
     }
 
     /// Returns the cached snapshot if it is recent or the host has no GPU tool to query. Otherwise, queries the GPUs.
@@ -140,14 +144,12 @@ impl GpuAllocator {
             return Arc::clone(snapshot);
         }
         // A task may start or finish during the query, so record the assigned devices both before and after it.
-        let mut assigned_ids: BTreeSet<String> = lock(&self.assigned_thousandths).keys().cloned().collect();
+        let mut assigned_ids: BTreeSet<GpuIdentity> = lock(&self.assigned).keys().cloned().collect();
         let inventory = query_inventory(cache.as_ref().map(|(_, snapshot)| &snapshot.inventory));
         let agent_pids = titan_platform::tree::descendants(rustix::process::getpid());
         let agent_pids: BTreeSet<i32> =
             agent_pids.into_iter().flatten().map(rustix::process::Pid::as_raw_pid).collect();
-        // While this is locked, any other reservation belongs to another agent.
-        let assigned_thousandths = lock(&self.assigned_thousandths);
-        assigned_ids.extend(assigned_thousandths.keys().cloned());
+        assigned_ids.extend(lock(&self.assigned).keys().cloned());
         Arc::clone(&cache.insert((Instant::now(), Arc::new(GpuSnapshot::new(inventory, &agent_pids, &assigned_ids)))).1)
     }
 
@@ -166,7 +168,7 @@ impl GpuAllocator {
             let snapshot = self.snapshot();
             let allowed_gpus = AllowedGpus::resolve(&snapshot.inventory, self.declared_count.get().copied(), get_env);
             let required_count = request.thousandths.div_ceil(THOUSANDTHS_PER_GPU) as usize;
-            let allowed_count = allowed_gpus.ids.len();
+            let allowed_count = allowed_gpus.devices.len();
             if allowed_count < required_count {
                 return Err(AttemptOutcome::host_unsuitable(format!(
                     "the task needs {required_count} of the GPUs of {host_name}, but its environment allows {allowed_count} (see CUDA_VISIBLE_DEVICES)"
@@ -175,14 +177,10 @@ impl GpuAllocator {
             if let Some(assignment) = self.try_assign(request, &snapshot, &allowed_gpus, get_env) {
                 return Ok(assignment);
             }
-            let describe_occupancy = |id: &String| {
-                Some(format!("GPU {id} {}", snapshot.occupancy_reasons.get(&canonical_id(&snapshot.inventory, id))?))
-            };
-            if let Some(reason) = allowed_gpus
-                .ids
-                .iter()
-                .find_map(describe_occupancy)
-                .filter(|_| request.skip_occupied && started.elapsed() > OCCUPIED_TIMEOUT)
+            let describe_occupancy = |gpu| snapshot.describe_occupancy(gpu, &lock(&self.assigned));
+            if request.is_exclusive
+                && started.elapsed() > OCCUPIED_TIMEOUT
+                && let Some(reason) = allowed_gpus.devices.iter().find_map(describe_occupancy)
             {
                 return Err(AttemptOutcome::Failed { reason, cause: FailureCause::GpuBusy, result: None });
             }
@@ -204,42 +202,42 @@ impl GpuAllocator {
     ) -> Option<GpuAssignment> {
         let required_count = request.thousandths.div_ceil(THOUSANDTHS_PER_GPU) as usize;
         let thousandths_per_device = request.thousandths.min(THOUSANDTHS_PER_GPU);
-        let mut assigned_thousandths = lock(&self.assigned_thousandths);
-        let used_thousandths = |device_id: &String| assigned_thousandths.get(device_id).copied().unwrap_or(0);
-        // Each candidate is a device's ID as the task's environment spells it, and the device's canonical ID.
-        let mut candidates: Vec<(&str, String)> =
-            allowed_gpus.ids.iter().map(|id| (id.as_str(), canonical_id(&snapshot.inventory, id))).collect();
+        let mut assigned = lock(&self.assigned);
+        let used_thousandths = |gpu: &AllowedGpu| assigned.get(&gpu.identity).map_or(0, |usage| usage.thousandths);
+        let mut candidates: Vec<&AllowedGpu> = allowed_gpus.devices.iter().collect();
         // A CUDA process cannot combine MIG instances (partitions of a physical GPU). A multi-GPU task therefore waits
         // for physical GPUs, if it is allowed to use enough of them.
-        let is_physical = |id: &str| !id.starts_with("MIG-");
-        if required_count > 1 && allowed_gpus.ids.iter().filter(|id| is_physical(id)).count() >= required_count {
-            candidates.retain(|(id, _)| is_physical(id));
+        let is_physical = |gpu: &&AllowedGpu| !gpu.selector.starts_with("MIG-");
+        if required_count > 1 && allowed_gpus.devices.iter().filter(is_physical).count() >= required_count {
+            candidates.retain(is_physical);
         }
-        candidates.retain(|(_, device_id)| {
-            used_thousandths(device_id) + thousandths_per_device <= THOUSANDTHS_PER_GPU
-                && !(request.skip_occupied && snapshot.occupancy_reasons.contains_key(device_id))
-        });
-        candidates.sort_by_cached_key(|(_, device_id)| std::cmp::Reverse(used_thousandths(device_id)));
-        let mut reservations = lock(&self.reservations);
-        let mut new_reservations = Vec::new();
-        let try_reserve = |(_, device_id): &(&str, String)| {
-            let device = snapshot.inventory.usable_devices().find(|device| device.id() == *device_id);
-            let Some(device) = device.filter(|_| !reservations.contains_key(device_id)) else { return true };
-            GpuReservation::try_acquire(device)
-                .map(|reservation| new_reservations.push((device_id.clone(), reservation)))
-                .is_some()
-        };
-        let (visible_ids, device_ids): (Vec<&str>, Vec<String>) =
-            candidates.into_iter().filter(try_reserve).take(required_count).unzip();
-        if device_ids.len() < required_count {
-            return None;
+        candidates.retain(|gpu| used_thousandths(gpu) + thousandths_per_device <= THOUSANDTHS_PER_GPU);
+        if request.is_exclusive {
+            candidates.retain(|gpu| snapshot.outside_use(gpu).is_none());
         }
-        reservations.extend(new_reservations);
-        device_ids.iter().for_each(|device_id| {
-            *assigned_thousandths.entry(device_id.clone()).or_default() += thousandths_per_device;
-        });
-        let env_vars = allowed_gpus.visibility_env_vars(&visible_ids, request.skip_occupied, get_env);
-        Some(GpuAssignment { allocator: Arc::clone(self), device_ids, thousandths_per_device, env_vars })
+        candidates.sort_by_key(|gpu| std::cmp::Reverse(used_thousandths(gpu)));
+        let mut candidates = candidates.into_iter();
+        let mut chosen = Vec::new();
+        while chosen.len() < required_count {
+            let gpu = candidates.next()?;
+            if !request.is_exclusive || assigned.contains_key(&gpu.identity) {
+                chosen.push((gpu, None));
+            } else if let Some(reservation) = GpuReservation::try_acquire(&gpu.lock_name()) {
+                chosen.push((gpu, Some(reservation)));
+            }
+        }
+        let (selectors, devices): (Vec<&str>, Vec<GpuIdentity>) =
+            chosen.iter().map(|(gpu, _)| (gpu.selector.as_str(), gpu.identity.clone())).unzip();
+        let scope = TaskScope::unique();
+        let scope_locks = devices.iter().map(|device| scope.add(device)).collect::<Option<_>>()?;
+        for (gpu, reservation) in chosen {
+            let usage =
+                assigned.entry(gpu.identity.clone()).or_insert(GpuUsage { thousandths: 0, _reservation: reservation });
+            usage.thousandths += thousandths_per_device;
+        }
+        let mut env_vars = allowed_gpus.visibility_env_vars(&selectors, request.is_exclusive, get_env);
+        env_vars.push((SCOPE_ENV, scope.0));
+        Some(GpuAssignment { allocator: Arc::clone(self), devices, scope_locks, thousandths_per_device, env_vars })
     }
 }
 
@@ -255,7 +253,7 @@ fn query_inventory(previous: Option<&GpuInventory>) -> GpuInventory {
             Err(_) => GpuInventory { has_vendor_tool: true, has_failed_query: true, ..GpuInventory::default() },
         };
         match previous {
-            Some(previous) if inventory.has_failed_query && inventory.devices.len() < previous.devices.len() => {
+            Some(previous) if inventory.has_failed_query && inventory.is_less_complete_than(previous) => {
                 return previous.clone();
             }
             None if inventory.has_failed_query
@@ -273,9 +271,9 @@ impl GpuSnapshot {
     /// Determines which devices are occupied by processes outside the agent.
     ///
     /// `assigned_ids` lists the devices that were assigned to tasks while the query ran.
-    fn new(inventory: GpuInventory, agent_pids: &BTreeSet<i32>, assigned_ids: &BTreeSet<String>) -> Self {
+    fn new(inventory: GpuInventory, agent_pids: &BTreeSet<i32>, assigned_ids: &BTreeSet<GpuIdentity>) -> Self {
         let describe_occupancy = |device: &GpuDevice| {
-            let is_assigned = assigned_ids.contains(&device.id());
+            let is_assigned = assigned_ids.contains(&GpuIdentity::of_device(device));
             // If the agent runs in a container, the GPU tool reports the agent's processes under their PIDs outside the
             // container. Those PIDs do not exist inside it.
             let may_belong_to_agent =
@@ -285,25 +283,40 @@ impl GpuSnapshot {
                 None if device.exceeds_idle_memory() && !is_assigned => {
                     Some("has its memory in use by another process".to_owned())
                 }
-                None if !is_assigned && GpuReservation::exists(device) => {
-                    Some("is reserved by another batch".to_owned())
-                }
                 None => None,
             }
         };
-        let occupancy_reasons =
-            inventory.usable_devices().filter_map(|device| Some((device.id(), describe_occupancy(device)?))).collect();
+        let occupancy_reasons = inventory
+            .usable_devices()
+            .filter_map(|device| Some((GpuIdentity::of_device(device), describe_occupancy(device)?)))
+            .collect();
         Self { inventory, occupancy_reasons }
+    }
+
+    /// Describes the use of a device by processes outside the agent. They do not count on a device of the enclosing
+    /// task, because that task may be using it, and so may those that share it.
+    fn outside_use(&self, gpu: &AllowedGpu) -> Option<&str> {
+        self.occupancy_reasons.get(&gpu.identity).filter(|_| gpu.enclosing_scope.is_none()).map(String::as_str)
+    }
+
+    /// Describes why a device is occupied, if it is.
+    fn describe_occupancy(&self, gpu: &AllowedGpu, assigned: &BTreeMap<GpuIdentity, GpuUsage>) -> Option<String> {
+        let is_reserved = !assigned.contains_key(&gpu.identity) && GpuReservation::exists(&gpu.lock_name());
+        let reason = self.outside_use(gpu).or(is_reserved.then_some("is reserved by another batch"))?;
+        Some(format!("GPU {} {reason}", gpu.label))
     }
 }
 
 impl Drop for GpuAssignment {
     fn drop(&mut self) {
-        let mut assigned_thousandths = lock(&self.allocator.assigned_thousandths);
-        self.device_ids.iter().for_each(|device_id| {
-            *assigned_thousandths.entry(device_id.clone()).or_default() -= self.thousandths_per_device;
-        });
-        assigned_thousandths.retain(|_, thousandths| *thousandths > 0);
-        lock(&self.allocator.reservations).retain(|device_id, _| assigned_thousandths.contains_key(device_id));
+        // Close the scope before another task can get its devices.
+        self.scope_locks.clear();
+        let mut assigned = lock(&self.allocator.assigned);
+        for device in &self.devices {
+            if let Some(usage) = assigned.get_mut(device) {
+                usage.thousandths -= self.thousandths_per_device;
+            }
+        }
+        assigned.retain(|_, usage| usage.thousandths > 0);
     }
 }

@@ -29,15 +29,33 @@ gpu,total_vram,used_vram,free_vram,total_visible_vram,used_visible_vram,free_vis
 gpu,market_name,vendor_id,vendor_name,subvendor_id,device_id
 0,AMD Instinct MI300X,0x1002,Advanced Micro Devices Inc. [AMD/ATI],0x1002,0x74a1";
 
+/// Three GPUs, which the runtime numbers 2, 0 and 1. The second is busy.
+const REORDERED_AMD_SMI_OUTPUT: &str = "[amd-smi]
+gpu,total_vram,used_vram
+0,32000,5
+1,32000,30000
+2,32000,5
+[amd-ids]
+gpu,gpu_bdf,node_id,partition_id,hip_uuid
+0,0000:1a:00.0,10,0,GPU-0000000000000f01
+1,0000:2b:00.0,4,0,GPU-0000000000000f02
+2,0000:3c:00.0,7,0,GPU-0000000000000f03";
+
+/// The first and the last of those GPUs, as a container with the older tool shows them.
+const REORDERED_ROCM_SMI_OUTPUT: &str = "[amd]
+device,Unique ID,PCI Bus,Card Vendor,Node ID
+card0,0xf01,0000:1A:00.0,Advanced Micro Devices, Inc. [AMD/ATI],10
+card1,0xf03,0000:3C:00.0,Advanced Micro Devices, Inc. [AMD/ATI],7";
+
 fn parse_snapshot(tool_output: &str) -> GpuSnapshot {
     parse_snapshot_of(&GpuAllocator::default(), tool_output)
 }
 
-/// Gives the devices UUIDs that no other test uses, because reservations apply to the whole machine.
+/// Gives the devices UUIDs and PCI addresses that no other test uses, because reservations apply to the whole machine.
 fn parse_snapshot_of(allocator: &GpuAllocator, tool_output: &str) -> GpuSnapshot {
-    let assigned_ids = lock(&allocator.assigned_thousandths).keys().cloned().collect();
+    let assigned_ids = lock(&allocator.assigned).keys().cloned().collect();
     let suffix = format!("{}-{:?}", std::process::id(), std::thread::current().id());
-    let tool_output = ["GPU-aaaa", "GPU-bbbb", "GPU-cccc"]
+    let tool_output = ["GPU-aaaa", "GPU-bbbb", "GPU-cccc", "0000:"]
         .iter()
         .fold(tool_output.to_owned(), |output, prefix| output.replace(prefix, &format!("{prefix}-{suffix}")));
     GpuSnapshot::new(GpuInventory::parse(tool_output.lines()), &BTreeSet::new(), &assigned_ids)
@@ -60,7 +78,7 @@ fn try_assign(
     let snapshot = parse_snapshot_of(allocator, tool_output);
     let get_env = env_lookup(env_vars);
     let allowed_gpus = AllowedGpus::resolve(&snapshot.inventory, None, &get_env);
-    allocator.try_assign(GpuRequest { thousandths, skip_occupied: true }, &snapshot, &allowed_gpus, &get_env)
+    allocator.try_assign(GpuRequest { thousandths, is_exclusive: true }, &snapshot, &allowed_gpus, &get_env)
 }
 
 fn env_value<'a>(assignment: &'a GpuAssignment, name: &str) -> &'a str {
@@ -99,11 +117,19 @@ fn allowed_gpus_respect_inherited_and_configured_lists() {
         (NVIDIA_OUTPUT, None, "TITAN_GPUS=1,2 CUDA_VISIBLE_DEVICES=GPU-aaaa,GPU-cccc", "GPU-cccc"),
         (AMD_OUTPUT, None, "ROCR_VISIBLE_DEVICES=1,2 HIP_VISIBLE_DEVICES=1", "2"),
         (AMD_OUTPUT, None, "ROCR_VISIBLE_DEVICES=1 CUDA_VISIBLE_DEVICES=1", "1"),
+        (NVIDIA_OUTPUT, None, "CUDA_VISIBLE_DEVICES=0,GPU-aaaa", "0"),
+        (REORDERED_AMD_SMI_OUTPUT, None, "", "2,0,1"),
+        (REORDERED_AMD_SMI_OUTPUT, None, "TITAN_GPUS=0,1 ROCR_VISIBLE_DEVICES=1,2", "2"),
+        (REORDERED_ROCM_SMI_OUTPUT, None, "", "1,0"),
+        ("", None, "ROCR_VISIBLE_DEVICES=3 HIP_VISIBLE_DEVICES=0 CUDA_VISIBLE_DEVICES=0", "3"),
         ("", Some(4), "ZE_AFFINITY_MASK=2,3", "2,3"),
     ] {
         assert_eq!(
             AllowedGpus::resolve(&parse_snapshot(tool_output).inventory, declared_count, &env_lookup(env_vars))
-                .ids
+                .devices
+                .into_iter()
+                .map(|gpu| gpu.selector)
+                .collect::<Vec<_>>()
                 .join(","),
             expected,
             "{env_vars}"
@@ -122,7 +148,7 @@ fn occupied_devices_are_skipped_and_reported() {
     let snapshot_with_agent_task = GpuSnapshot::new(
         GpuInventory::parse(NVIDIA_OUTPUT.lines()),
         &BTreeSet::from([1]),
-        &BTreeSet::from(["1".to_owned()]),
+        &BTreeSet::from([GpuIdentity::of_selector("GPU-bbbb-1")]),
     );
     assert_eq!(snapshot_with_agent_task.occupancy_reasons, BTreeMap::new());
 }
@@ -182,4 +208,105 @@ fn amd_indices_are_relative_to_rocr_list() {
     let values = ["ROCR_VISIBLE_DEVICES", "HIP_VISIBLE_DEVICES", "CUDA_VISIBLE_DEVICES"]
         .map(|name| env_value(&assignment, name));
     assert_eq!(values, ["1", "0", "0"]);
+}
+
+/// Requests one device for a task of a new batch.
+fn assign_in_new_batch(tool_output: &str, env_vars: &str) -> Option<GpuAssignment> {
+    try_assign(&Arc::default(), tool_output, env_vars, 1_000)
+}
+
+/// Returns the variables that a batch inherits from the task that starts it.
+fn nested_env(task: &GpuAssignment) -> String {
+    task.env_vars.iter().map(|(name, value)| format!("{name}={value}")).collect::<Vec<_>>().join(" ")
+}
+
+#[test]
+fn amd_device_has_one_lock_under_all_of_its_names() {
+    let names = [
+        (REORDERED_AMD_SMI_OUTPUT, "TITAN_GPUS=0"),
+        (REORDERED_AMD_SMI_OUTPUT, "HIP_VISIBLE_DEVICES=2"),
+        (REORDERED_AMD_SMI_OUTPUT, "ROCR_VISIBLE_DEVICES=GPU-0000000000000f01"),
+        (REORDERED_ROCM_SMI_OUTPUT, "ROCR_VISIBLE_DEVICES=1"),
+        (REORDERED_ROCM_SMI_OUTPUT, "TITAN_GPUS=GPU-0000000000000f01"),
+    ];
+    for (tool_output, holder_env) in names {
+        let _holder = assign_in_new_batch(tool_output, holder_env).unwrap();
+        for (tool_output, env_vars) in names {
+            assert!(assign_in_new_batch(tool_output, env_vars).is_none(), "{holder_env}, then {env_vars}");
+        }
+        // Outside the container, number 1 is another device.
+        assert!(assign_in_new_batch(REORDERED_AMD_SMI_OUTPUT, "ROCR_VISIBLE_DEVICES=1").is_some());
+    }
+}
+
+#[test]
+fn busy_amd_device_is_hidden_by_its_runtime_index() {
+    let assignment = try_assign(&Arc::default(), REORDERED_AMD_SMI_OUTPUT, "", 2_000).unwrap();
+    assert_eq!(env_value(&assignment, "ROCR_VISIBLE_DEVICES"), "2,1");
+}
+
+#[test]
+fn amd_partitions_have_the_same_identities_in_all_formats() {
+    for table in [
+        "gpu,gpu_bdf\n0,0000:1a:00.0\n1,0000:1a:00.0",
+        "gpu,gpu_bdf,partition_id\n0,0000:1a:00.0,0\n1,0000:1a:00.0,1",
+        "device,PCI Bus\ncard0,0000:1A:00.0\ncard1,0000:1A:00.1",
+    ] {
+        let devices = GpuInventory::parse(format!("[amd]\n{table}").lines()).devices;
+        let ids: Vec<_> = devices.into_iter().filter_map(|device| device.hardware_id).collect();
+        assert_eq!(ids, ["0000:1a:00.0", "0000:1a:00.1"], "{table}");
+    }
+}
+
+#[test]
+fn device_is_selected_by_uuid_if_cuda_uses_another_order() {
+    let assignment = assign_in_new_batch(NVIDIA_OUTPUT, "CUDA_DEVICE_ORDER=FASTEST_FIRST").unwrap();
+    assert!(env_value(&assignment, "CUDA_VISIBLE_DEVICES").starts_with("GPU-aaaa"));
+}
+
+#[test]
+fn undetected_device_is_locked_and_reported() {
+    let index = std::process::id();
+    let _holder = assign_in_new_batch("", &format!("TITAN_GPUS={index}")).unwrap();
+    let env_vars = format!("ZE_AFFINITY_MASK={index}");
+    assert!(assign_in_new_batch("", &env_vars).is_none());
+    let status = GpuAllocator::default().status(&parse_snapshot(""), &env_lookup(&env_vars));
+    assert_eq!(status.reason, format!("GPU {index} is reserved by another batch"));
+}
+
+#[test]
+fn custom_resource_neither_takes_nor_respects_locks() {
+    let assign_resource = || {
+        let snapshot = parse_snapshot(NVIDIA_OUTPUT);
+        let allowed_gpus = AllowedGpus::resolve(&snapshot.inventory, None, &env_lookup(""));
+        let request = GpuRequest { thousandths: 1_000, is_exclusive: false };
+        Arc::new(GpuAllocator::default()).try_assign(request, &snapshot, &allowed_gpus, &env_lookup(""))
+    };
+    let assignments =
+        [assign_resource(), assign_in_new_batch(NVIDIA_OUTPUT, ""), assign_resource()].map(Option::unwrap);
+    assert_eq!(assignments.each_ref().map(|assignment| env_value(assignment, "CUDA_VISIBLE_DEVICES")), ["0"; 3]);
+}
+
+#[test]
+fn nested_batches_take_turns_on_the_device_of_their_task() {
+    let task = assign_in_new_batch(NVIDIA_OUTPUT, "TITAN_GPUS=2").unwrap();
+    // The task itself has started to use the device.
+    let tool_output = format!("{NVIDIA_OUTPUT}\nGPU-cccc-2, 1, python3");
+    let child = assign_in_new_batch(&tool_output, &nested_env(&task)).unwrap();
+    assert_eq!(env_value(&child, "CUDA_VISIBLE_DEVICES"), "2");
+    assert!(assign_in_new_batch(&tool_output, &nested_env(&child)).is_some(), "batches nest to any depth");
+    assert!(assign_in_new_batch(&tool_output, &nested_env(&task)).is_none());
+    drop(child);
+    assert!(assign_in_new_batch(&tool_output, &nested_env(&task)).is_some());
+}
+
+#[test]
+fn scope_covers_only_the_devices_that_its_task_still_holds() {
+    let task = assign_in_new_batch(NVIDIA_OUTPUT, "TITAN_GPUS=0").unwrap();
+    let env_vars = nested_env(&task);
+    let _neighbor = assign_in_new_batch(NVIDIA_OUTPUT, "TITAN_GPUS=2").unwrap();
+    assert!(assign_in_new_batch(NVIDIA_OUTPUT, &format!("CUDA_VISIBLE_DEVICES=2 {env_vars}")).is_none());
+    drop(task);
+    let _successor = assign_in_new_batch(NVIDIA_OUTPUT, "TITAN_GPUS=0").unwrap();
+    assert!(assign_in_new_batch(NVIDIA_OUTPUT, &env_vars).is_none());
 }

@@ -2,9 +2,13 @@
 //!
 //! An NVIDIA GPU in Multi-Instance GPU (MIG) mode is partitioned into *instances*, each of which counts as one device.
 
+use std::collections::BTreeSet;
+
 use titan_proto::command::GPU_LIST_ENV;
 
 use super::detect::{GpuDevice, GpuInventory, GpuVendor};
+use super::identity::{GpuIdentity, is_uuid};
+use super::reservation::{GpuLockName, SCOPE_ENV, TaskScope};
 
 const CUDA_ENV: &str = "CUDA_VISIBLE_DEVICES";
 const HIP_ENV: &str = "HIP_VISIBLE_DEVICES";
@@ -14,6 +18,7 @@ const ROCR_ENV: &str = "ROCR_VISIBLE_DEVICES";
 const OPENCL_ENV: &str = "GPU_DEVICE_ORDINAL";
 const INTEL_ENV: &str = "ZE_AFFINITY_MASK";
 const CUDA_ORDER_ENV: &str = "CUDA_DEVICE_ORDER";
+const PCI_ORDER: &str = "PCI_BUS_ID";
 
 /// AMD devices with less memory than this are treated as integrated graphics.
 const MIN_AMD_MEMORY_BYTES: u64 = 1 << 30;
@@ -22,55 +27,79 @@ const MIN_AMD_MEMORY_BYTES: u64 = 1 << 30;
 pub(super) type EnvLookup<'v> = &'v dyn Fn(&str) -> Option<String>;
 
 /// The devices that a task may use.
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Debug)]
 pub(super) struct AllowedGpus {
-    /// Device indices or UUIDs, as written in the environment.
-    pub(super) ids: Vec<String>,
+    pub(super) devices: Vec<AllowedGpu>,
     /// Whether devices are selected through [`ROCR_ENV`].
     is_rocm: bool,
     /// Whether the task's environment already had a visibility variable such as [`CUDA_ENV`].
     is_inherited: bool,
 }
 
-/// Returns the devices that match `id`, which is an index or a UUID prefix. The index or UUID of a GPU in MIG mode
-/// matches all of its instances.
-fn matching_devices<'i>(inventory: &'i GpuInventory, id: &'i str) -> impl Iterator<Item = &'i GpuDevice> {
-    inventory.usable_devices().filter(move |device| {
-        device.index.to_string() == id
-            || [&device.uuid].into_iter().chain(&device.mig_uuid).any(|uuid| uuid.starts_with(id))
-    })
+/// A device that a task may use.
+#[derive(Debug)]
+pub(super) struct AllowedGpu {
+    pub(super) identity: GpuIdentity,
+    /// The index or UUID that selects the device in the task's visibility variables.
+    pub(super) selector: String,
+    /// The index or UUID that messages show.
+    pub(super) label: String,
+    /// The scope of the task that has started this batch, if that task holds the device.
+    pub(super) enclosing_scope: Option<TaskScope>,
 }
 
-/// Normalizes a device index or UUID prefix, so that all ways of referring to a device yield the same ID.
-pub(super) fn canonical_id(inventory: &GpuInventory, id: &str) -> String {
-    matching_devices(inventory, id).next().map_or_else(|| id.to_owned(), GpuDevice::id)
-}
-
-/// Replaces each GPU in MIG mode with its instances.
-fn expand_mig(inventory: &GpuInventory, ids: Vec<String>) -> Vec<String> {
-    if !inventory.has_mig() {
-        return ids;
-    }
-    let mut expanded_ids = Vec::new();
-    for id in ids {
-        let mut replacements: Vec<String> = matching_devices(inventory, &id).map(GpuDevice::id).collect();
-        // Keep an unknown MIG UUID, which may be a known instance in another format. Drop an unknown index: Slurm may
-        // list a job's MIG instances by index, so the index need not belong to any GPU.
-        if replacements.is_empty() && id.starts_with("MIG-") {
-            replacements.push(id);
-        } else if matching_devices(inventory, &id).any(|device| device.mig_uuid.is_none()) {
-            replacements = vec![id];
+impl AllowedGpu {
+    fn detected(device: &GpuDevice) -> Self {
+        Self {
+            identity: GpuIdentity::of_device(device),
+            selector: device.selector(),
+            label: device.label(),
+            enclosing_scope: None,
         }
-        replacements.retain(|id| !expanded_ids.contains(id));
-        expanded_ids.extend(replacements);
     }
-    expanded_ids
+
+    fn undetected(id: &str) -> Self {
+        Self {
+            identity: GpuIdentity::of_selector(id),
+            selector: id.to_owned(),
+            label: id.to_owned(),
+            enclosing_scope: None,
+        }
+    }
+
+    pub(super) fn lock_name(&self) -> GpuLockName {
+        GpuLockName::new(&self.identity, self.enclosing_scope.as_ref())
+    }
+}
+
+/// Returns the distinct devices that `ids` refer to. Each ID is a UUID prefix, or an index as given by `index_of`. The
+/// ID of a GPU in MIG mode stands for all of its instances.
+fn find_devices(inventory: &GpuInventory, ids: &[String], index_of: fn(&GpuDevice) -> u32) -> Vec<AllowedGpu> {
+    let mut gpus = Vec::new();
+    for id in ids {
+        let is_match = |device: &&GpuDevice| {
+            id.parse() == Ok(index_of(device))
+                || [&device.uuid].into_iter().chain(&device.mig_uuid).any(|uuid| uuid.starts_with(id))
+        };
+        match inventory.usable_devices().filter(is_match).collect::<Vec<_>>()[..] {
+            // Slurm may list a job's MIG instances by index, so the index need not belong to any GPU. An unknown MIG
+            // UUID is kept, because it may be a known instance in another format.
+            [] if inventory.has_mig() && !id.starts_with("MIG-") => {}
+            [] => gpus.push(AllowedGpu::undetected(id)),
+            [device, ..] if is_uuid(id) && device.mig_uuid.is_none() => {
+                gpus.push(AllowedGpu { selector: id.clone(), ..AllowedGpu::detected(device) });
+            }
+            ref devices => gpus.extend(devices.iter().copied().map(AllowedGpu::detected)),
+        }
+    }
+    let mut identities = BTreeSet::new();
+    gpus.retain(|gpu| identities.insert(gpu.identity.clone()));
+    gpus
 }
 
 /// Parses a device list like CUDA does, stopping at the first invalid item, such as `-1` or Slurm's `NoDevFiles`.
 fn parse_device_list(text: &str) -> Vec<String> {
-    let is_valid =
-        |id: &&str| id.starts_with(|c: char| c.is_ascii_digit()) || id.starts_with("GPU-") || id.starts_with("MIG-");
+    let is_valid = |id: &&str| id.starts_with(|c: char| c.is_ascii_digit()) || is_uuid(id);
     let mut ids: Vec<String> = Vec::new();
     for id in text.split(',').map(str::trim).take_while(is_valid) {
         ids.extend((!ids.iter().any(|existing| existing == id)).then(|| id.to_owned()));
@@ -80,15 +109,19 @@ fn parse_device_list(text: &str) -> Vec<String> {
 
 impl AllowedGpus {
     /// Determines the allowed devices from two lists: the *inherited* list in a vendor's variable such as [`CUDA_ENV`],
-    /// and the *configured* list in [`GPU_LIST_ENV`]. If both are set, a device must be in both.
+    /// and the *configured* list in [`GPU_LIST_ENV`]. If both are set, a device must be in both. The first list has
+    /// the runtime's indices, and the second has those of the vendor tool.
     ///
     /// If neither list is set, allows the first `declared_count` devices, or all detected devices except integrated
     /// graphics if no count was declared.
     pub(super) fn resolve(inventory: &GpuInventory, declared_count: Option<u32>, get_env: EnvLookup<'_>) -> Self {
-        let read_list = |name: &str| get_env(name).map(|text| expand_mig(inventory, parse_device_list(&text)));
+        let read_list = |name: &str| get_env(name).map(|text| parse_device_list(&text));
         let vendor = inventory.usable_devices().next().map(|device| device.vendor);
+        // In an enclosing task on ROCm, the HIP and CUDA lists are both relative to the ROCR list.
+        let is_cuda_list_relative =
+            read_list(CUDA_ENV) == read_list(HIP_ENV) && read_list(CUDA_ENV) != read_list(ROCR_ENV);
         let is_rocm = vendor.map_or_else(
-            || read_list(ROCR_ENV).is_some() && read_list(CUDA_ENV).is_none(),
+            || read_list(ROCR_ENV).is_some() && (read_list(CUDA_ENV).is_none() || is_cuda_list_relative),
             |vendor| vendor == GpuVendor::Amd,
         );
         let inherited_ids = match (
@@ -111,21 +144,33 @@ impl AllowedGpus {
         let is_discrete_gpu = |device: &&GpuDevice| {
             device.vendor == GpuVendor::Nvidia || !(1..MIN_AMD_MEMORY_BYTES).contains(&device.memory_bytes)
         };
-        let ids = match (inherited_ids, read_list(GPU_LIST_ENV), declared_count) {
-            (Some(mut inherited_ids), Some(configured_ids), _) => {
-                inherited_ids.retain(|id| {
-                    configured_ids.iter().any(|other| canonical_id(inventory, other) == canonical_id(inventory, id))
-                });
-                inherited_ids
+        let find_in_runtime_order = |ids: Vec<String>| find_devices(inventory, &ids, |device| device.runtime_index);
+        let configured = read_list(GPU_LIST_ENV).map(|ids| find_devices(inventory, &ids, |device| device.index));
+        let mut devices = match (inherited_ids.map(find_in_runtime_order), configured, declared_count) {
+            (Some(mut inherited), Some(configured), _) => {
+                inherited.retain(|gpu| configured.iter().any(|other| other.identity == gpu.identity));
+                inherited
             }
-            (Some(ids), None, _) | (None, Some(ids), _) => ids,
+            (Some(gpus), None, _) | (None, Some(gpus), _) => gpus,
             (None, None, Some(declared_count)) if inventory.has_mig() => {
-                inventory.usable_devices().take(declared_count as usize).map(GpuDevice::id).collect()
+                inventory.usable_devices().take(declared_count as usize).map(AllowedGpu::detected).collect()
             }
-            (None, None, Some(declared_count)) => (0..declared_count).map(|index| index.to_string()).collect(),
-            (None, None, None) => inventory.usable_devices().filter(is_discrete_gpu).map(GpuDevice::id).collect(),
+            (None, None, Some(declared_count)) => {
+                find_in_runtime_order((0..declared_count).map(|index| index.to_string()).collect())
+            }
+            (None, None, None) => {
+                inventory.usable_devices().filter(is_discrete_gpu).map(AllowedGpu::detected).collect()
+            }
         };
-        Self { ids, is_rocm, is_inherited }
+        // In another order than that of `nvidia-smi`, only a UUID is sure to select the device that is locked.
+        let needs_uuids = !is_inherited && get_env(CUDA_ORDER_ENV).is_some_and(|order| order != PCI_ORDER);
+        for gpu in &mut devices {
+            gpu.enclosing_scope = get_env(SCOPE_ENV).map(TaskScope).filter(|scope| scope.contains(&gpu.identity));
+            if needs_uuids && is_uuid(gpu.identity.as_str()) {
+                gpu.selector = gpu.identity.as_str().to_owned();
+            }
+        }
+        Self { devices, is_rocm, is_inherited }
     }
 
     /// Returns the environment variables that make only the devices in `ids` visible to a task.
@@ -162,7 +207,7 @@ impl AllowedGpus {
         // By default, CUDA orders devices by speed, whereas `nvidia-smi` orders them by PCI bus ID.
         env_vars.extend(
             (use_pci_order && !self.is_inherited && get_env(CUDA_ORDER_ENV).is_none())
-                .then(|| (CUDA_ORDER_ENV, "PCI_BUS_ID".to_owned())),
+                .then(|| (CUDA_ORDER_ENV, PCI_ORDER.to_owned())),
         );
         env_vars
     }

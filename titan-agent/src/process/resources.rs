@@ -53,13 +53,13 @@ impl ResourceAllocator {
         environment: &TaskEnvironment,
         is_stop_requested: impl Fn() -> bool,
     ) -> Result<ResourceGrant, AttemptOutcome> {
-        // A job requests GPUs either with `--gpus` or as a custom resource. Only `--gpus` skips devices that processes
-        // outside Titan are using.
+        // A job requests GPUs either with `--gpus` or as a custom resource. A custom resource applies only within
+        // its batch.
         let gpu_resource_count =
             job.resources.iter().find(|(name, _)| name == GPU_RESOURCE).map_or(0, |(_, count)| *count);
         let gpu_request = GpuRequest {
             thousandths: job.gpu_thousandths.max(gpu_resource_count.saturating_mul(THOUSANDTHS_PER_GPU)),
-            skip_occupied: job.gpu_thousandths > 0,
+            is_exclusive: job.gpu_thousandths > 0,
         };
         let get_env = |name: &str| environment.get(name).map(|value| value.to_string_lossy().into_owned());
         let gpu_assignment = (gpu_request.thousandths > 0)
