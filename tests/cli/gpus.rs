@@ -95,6 +95,24 @@ fn undetected_gpu_is_locked_within_its_slurm_job() {
 }
 
 #[test]
+fn task_that_waits_for_a_gpu_is_not_running() {
+    let env = gpu_env("");
+    // The manager counts two GPUs and assigns both tasks, but their environment allows only one.
+    let options = "--cluster c.toml --gpus 1 --env CUDA_VISIBLE_DEVICES=1 -n0";
+    let command = format!("{WITH_FAKE_GPUS} $titan map {options} -s '{}' ::: a b", env.blocking_script());
+    let batch = TestProcess::spawn(&mut env.sh_command(&command));
+    wait_for_status(&env, "one task runs and one waits", |status| {
+        status["tasks"]["running"] == 1 && status["tasks"]["scheduled"] == 1
+    });
+    wait_until(WAIT_TIMEOUT, "the task list agrees", || {
+        let tasks = env.run_titan("tasks --json").json_lines();
+        ["RUNNING", "SCHEDULED"].iter().all(|state| tasks.iter().any(|task| task["state"] == *state))
+    });
+    env.unblock_tasks();
+    batch.wait().assert_exit_code(0);
+}
+
+#[test]
 fn failed_query_fails_no_queued_task() {
     let env = gpu_env("");
     let batch = spawn_blocking_batch(&env, "$(seq 8)");

@@ -15,7 +15,7 @@ pub(crate) const UNKNOWN_JOB: &str = "the agent did not receive the job specific
 
 /// An event from the thread that runs an attempt.
 pub(crate) enum AttemptEvent {
-    /// The attempt has started after waiting for a slot.
+    /// The attempt has started after waiting for a slot or for GPUs.
     Started,
     /// The next chunk of the attempt's output stream.
     Output(Vec<u8>),

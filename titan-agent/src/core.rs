@@ -118,6 +118,8 @@ pub struct Agent {
     defined_jobs: BTreeSet<JobId>,
     /// The jobs whose tasks are service replicas.
     service_jobs: BTreeSet<JobId>,
+    /// The jobs whose tasks need GPUs.
+    gpu_jobs: BTreeSet<JobId>,
     /// The endpoints of the service replicas that have passed their readiness check.
     ready_replicas: BTreeMap<AttemptId, ServiceEndpoint>,
     queue: VecDeque<QueuedAttempt>,
@@ -126,7 +128,9 @@ pub struct Agent {
     running_by_kind: [usize; 4],
     /// Commands that were dispatched early and will start as soon as a slot is free.
     awaiting_slot: BTreeMap<AttemptId, TaskId>,
-    /// Commands in `awaiting_slot` that the manager has recalled.
+    /// Attempts in `running` that do not have their GPUs yet. To the manager, they have not started.
+    awaiting_gpus: BTreeSet<AttemptId>,
+    /// Commands in `awaiting_slot` or `awaiting_gpus` that the manager has recalled.
     recalled: BTreeSet<AttemptId>,
     /// Attempts whose input files have not been released yet.
     holding_inputs: BTreeSet<AttemptId>,
@@ -187,6 +191,8 @@ impl Agent {
             AgentEvent::AttemptStarted { attempt } => {
                 if let Some(task) = self.awaiting_slot.remove(&attempt) {
                     self.record_and_report_start(attempt, task, AttemptKind::Command, effects);
+                } else if self.awaiting_gpus.remove(&attempt) {
+                    effects.push(AgentEffect::Send(ToManager::Started { attempt }));
                 }
             }
             AgentEvent::WithdrawReply { attempt, was_withdrawn } => {
@@ -234,6 +240,7 @@ impl Agent {
                 self.defined_jobs.insert(job);
                 if let JobPayload::Command(command) = &payload {
                     self.service_jobs.extend(command.service.is_some().then_some(job));
+                    self.gpu_jobs.extend((command.required_gpu_thousandths() > 0).then_some(job));
                     self.longest_kill_delay = self.longest_kill_delay.max(Duration::from_millis(command.kill_after_ms));
                 }
                 effects.push(AgentEffect::PrepareJob { job, payload });
@@ -361,7 +368,7 @@ impl Agent {
     }
 
     fn on_recall(&mut self, attempt: AttemptId, effects: &mut Vec<AgentEffect>) {
-        if self.awaiting_slot.contains_key(&attempt) {
+        if self.is_awaiting_start(attempt) {
             self.recalled.insert(attempt);
             return effects.push(AgentEffect::Withdraw { attempt });
         }
@@ -374,7 +381,7 @@ impl Agent {
 
     fn on_withdraw_reply(&mut self, attempt: AttemptId, was_withdrawn: bool, effects: &mut Vec<AgentEffect>) {
         if was_withdrawn {
-            self.awaiting_slot.remove(&attempt);
+            self.remove_dispatched(attempt);
             self.release_inputs(attempt, effects);
         }
         if self.recalled.remove(&attempt) {
@@ -383,6 +390,9 @@ impl Agent {
             // The withdrawal was caused by a takeover, but the command had already started. Tracking it as running lets
             // the new manager adopt it.
             self.add_running(attempt, task, AttemptKind::Command);
+        } else {
+            // The new manager adopts the attempt as running, and expects no report of its start.
+            self.awaiting_gpus.remove(&attempt);
         }
     }
 
@@ -397,6 +407,11 @@ impl Agent {
     /// Returns true if an attempt is running or may start at any moment.
     fn is_dispatched(&self, attempt: AttemptId) -> bool {
         self.running.contains_key(&attempt) || self.awaiting_slot.contains_key(&attempt)
+    }
+
+    /// Returns true if an attempt was dispatched, and its executor has yet to report its start.
+    fn is_awaiting_start(&self, attempt: AttemptId) -> bool {
+        self.awaiting_slot.contains_key(&attempt) || self.awaiting_gpus.contains(&attempt)
     }
 
     fn stop(&mut self, attempt: AttemptId, effects: &mut Vec<AgentEffect>) {

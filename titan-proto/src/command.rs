@@ -105,6 +105,15 @@ pub struct CommandJob {
     pub required_services: Vec<String>,
 }
 
+impl CommandJob {
+    /// Returns the GPUs that each task needs, in thousandths, whether requested directly or as [`GPU_RESOURCE`].
+    pub fn required_gpu_thousandths(&self) -> u32 {
+        let resource_count =
+            self.resources.iter().find(|(name, _)| name == GPU_RESOURCE).map_or(0, |(_, count)| *count);
+        self.gpu_thousandths.max(resource_count.saturating_mul(THOUSANDTHS_PER_GPU))
+    }
+}
+
 /// The working directory of a command job's tasks.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TaskWorkdir {

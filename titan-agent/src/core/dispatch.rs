@@ -49,7 +49,8 @@ impl Agent {
             } else {
                 self.awaiting_slot.insert(attempt, task);
             }
-            effects.push(AgentEffect::Start { attempt, task, attempt_count, payload, waits_for_slot: !can_start_now });
+            let reports_start = self.is_awaiting_start(attempt);
+            effects.push(AgentEffect::Start { attempt, task, attempt_count, payload, reports_start });
         }
     }
 
@@ -75,11 +76,13 @@ impl Agent {
         self.queue = other_attempts;
         for QueuedAttempt { attempt, task, attempt_count, payload, .. } in replicas {
             self.record_and_report_start(attempt, task, AttemptKind::Replica, effects);
-            effects.push(AgentEffect::Start { attempt, task, attempt_count, payload, waits_for_slot: false });
+            let reports_start = self.is_awaiting_start(attempt);
+            effects.push(AgentEffect::Start { attempt, task, attempt_count, payload, reports_start });
         }
     }
 
-    /// Records an attempt as running and notifies the manager.
+    /// Records an attempt as running and notifies the manager. If it needs GPUs, the notification waits until it has
+    /// them.
     pub(super) fn record_and_report_start(
         &mut self,
         attempt: AttemptId,
@@ -88,7 +91,19 @@ impl Agent {
         effects: &mut Vec<AgentEffect>,
     ) {
         self.add_running(attempt, task, kind);
-        effects.push(AgentEffect::Send(ToManager::Started { attempt }));
+        if self.gpu_jobs.contains(&task.job) {
+            self.awaiting_gpus.insert(attempt);
+        } else {
+            effects.push(AgentEffect::Send(ToManager::Started { attempt }));
+        }
+    }
+
+    /// Removes an attempt that has left its executor. Returns its task, or `None` if it was not dispatched.
+    pub(super) fn remove_dispatched(&mut self, attempt: AttemptId) -> Option<TaskId> {
+        let Some(running) = self.running.remove(&attempt) else { return self.awaiting_slot.remove(&attempt) };
+        self.running_by_kind[running.kind as usize] -= 1;
+        self.awaiting_gpus.remove(&attempt);
+        Some(running.task)
     }
 
     pub(super) fn add_running(&mut self, attempt: AttemptId, task: TaskId, kind: AttemptKind) {
@@ -109,6 +124,7 @@ impl Agent {
         let usable_slots = self.capacity as usize;
         matches!(queued.payload, TaskPayload::Command(_))
             && queued.attempt_count <= 1
+            && !self.gpu_jobs.contains(&queued.task.job)
             && self.average_command_time < FAST_COMMAND_THRESHOLD
             && self.awaiting_slot.len() < usable_slots * MAX_WAITING_PER_SLOT
             && self.all_running_are(AttemptKind::Command)

@@ -28,7 +28,7 @@ pub enum AgentEvent {
         /// The attempt's outcome if the inputs could not be fetched. In that case, the attempt never starts.
         failure: Option<AttemptOutcome>,
     },
-    /// An attempt that was waiting for a slot has started.
+    /// An attempt that was waiting for a slot or for GPUs has started.
     AttemptStarted { attempt: AttemptId },
     /// The reply to [`AgentEffect::Withdraw`].
     WithdrawReply {
@@ -131,7 +131,7 @@ pub enum AgentEffect {
     ReleaseInputs { attempt: AttemptId },
     /// Start an attempt. Answered by [`AgentEvent::AttemptFinished`].
     ///
-    /// If `waits_for_slot` is set, [`AgentEvent::AttemptStarted`] is delivered first, unless the attempt is stopped or
+    /// If `reports_start` is set, [`AgentEvent::AttemptStarted`] is delivered first, unless the attempt is stopped or
     /// withdrawn while it waits.
     Start {
         attempt: AttemptId,
@@ -140,8 +140,8 @@ pub enum AgentEffect {
         attempt_count: u32,
         /// The task-specific input that supplements the job's payload.
         payload: TaskPayload,
-        /// Whether all slots may still be busy, so that the attempt must wait in its executor for a free one.
-        waits_for_slot: bool,
+        /// Whether the executor reports the start, because the attempt may have to wait there for a slot or for GPUs.
+        reports_start: bool,
     },
     /// Remove an attempt that is still waiting for a slot. Answered by [`AgentEvent::WithdrawReply`].
     Withdraw { attempt: AttemptId },

@@ -101,7 +101,9 @@ impl Agent {
 
     /// Forgets an attempt that was withdrawn from its executor because the agent exits.
     pub fn forget_unstarted(&mut self, attempt: AttemptId) {
-        self.awaiting_slot.remove(&attempt);
+        if self.is_awaiting_start(attempt) {
+            self.remove_dispatched(attempt);
+        }
         // The manager may have been notified that the attempt has started, so it needs an outcome.
         self.on_finished(attempt, AttemptCompletion::Cancelled, &mut Vec::new());
     }

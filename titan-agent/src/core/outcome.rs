@@ -16,12 +16,7 @@ impl Agent {
         completion: AttemptCompletion,
         effects: &mut Vec<AgentEffect>,
     ) {
-        let running = self.running.remove(&attempt);
-        if let Some(running) = running {
-            self.running_by_kind[running.kind as usize] -= 1;
-        }
-        let task = running.map(|running| running.task).or_else(|| self.awaiting_slot.remove(&attempt));
-        let Some(task) = task else { return };
+        let Some(task) = self.remove_dispatched(attempt) else { return };
         let origin = self.outcome_origin(attempt);
         self.stopping.remove(&attempt);
         self.ready_replicas.remove(&attempt);

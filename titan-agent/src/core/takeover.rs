@@ -19,9 +19,10 @@ impl Agent {
         for QueuedAttempt { attempt, .. } in std::mem::take(&mut self.queue) {
             self.release_inputs(attempt, effects);
         }
-        // Commands that await a slot may start at any moment, so try to withdraw them. The reply to each withdrawal
-        // reveals whether the command has started.
-        effects.extend(self.awaiting_slot.keys().map(|attempt| AgentEffect::Withdraw { attempt: *attempt }));
+        // Commands that await a slot or GPUs may start at any moment, so try to withdraw them. The reply to each
+        // withdrawal reveals whether the command has started.
+        let unstarted = self.awaiting_slot.keys().chain(&self.awaiting_gpus);
+        effects.extend(unstarted.map(|attempt| AgentEffect::Withdraw { attempt: *attempt }));
     }
 
     /// Returns the attempts that a new manager can adopt, with their tasks and states.

@@ -1,6 +1,6 @@
 //! Tests for the agent's state machine.
 
-use titan_proto::command::{CommandTask, ProcessExit};
+use titan_proto::command::{CommandJob, CommandTask, ProcessExit};
 use titan_proto::files::FileSetId;
 use titan_proto::id::Epoch;
 use titan_proto::message::{HeldAttemptState, JobPayload, ResultSummary, RetainedFiles};
@@ -106,7 +106,7 @@ fn start_is_announced_before_attempt_runs() {
         task: task(1),
         attempt_count: 1,
         payload: TaskPayload::Kernel,
-        waits_for_slot: false,
+        reports_start: false,
     };
     assert_eq!(AgentHarness::new(1).enqueue(1), [announcement, start]);
 }
@@ -225,7 +225,7 @@ fn fast_command_completion() -> AttemptCompletion {
 fn fast_commands_are_dispatched_early_and_announced_on_start() {
     let (mut harness, effects) = harness_with_fast_commands();
     let waiting_attempt = |effect: &AgentEffect| match effect {
-        AgentEffect::Start { attempt, waits_for_slot: true, .. } => Some(attempt.number),
+        AgentEffect::Start { attempt, reports_start: true, .. } => Some(attempt.number),
         _ => None,
     };
     let awaiting_slot: Vec<u32> = effects.iter().filter_map(waiting_attempt).collect();
@@ -394,4 +394,38 @@ fn retained_files_notice_is_resent_on_adoption() {
     harness.complete(1, 0);
     harness.handle(AgentEvent::TakenOver);
     assert_eq!(harness.receive(ToAgent::Adopt { attempt, task, received_bytes: 0 })[0], AgentEffect::Send(message));
+}
+
+/// Returns an agent with two slots, whose attempt 1 waits for a GPU.
+fn harness_awaiting_gpu() -> AgentHarness {
+    let mut harness = AgentHarness::new(2);
+    let payload = JobPayload::Command(CommandJob { gpu_thousandths: 1_000, ..CommandJob::default() });
+    harness.receive(ToAgent::DefineJob { job: JobId(1), payload });
+    let task = TaskId { job: JobId(1), index: 0 };
+    let payload = TaskPayload::Command(Box::default());
+    let effects = harness.receive(ToAgent::Start { attempt: attempt(1), task, attempt_count: 1, payload });
+    assert!(matches!(effects[..], [AgentEffect::Start { reports_start: true, .. }]), "{effects:?}");
+    harness
+}
+
+#[test]
+fn attempt_awaiting_gpu_leaves_other_slots_usable_and_is_announced_on_start() {
+    let mut harness = harness_awaiting_gpu();
+    assert_eq!(started_attempts(&harness.enqueue(2)), [2]);
+    let effects = harness.handle(AgentEvent::AttemptStarted { attempt: attempt(1) });
+    assert_eq!(effects, [AgentEffect::Send(ToManager::Started { attempt: attempt(1) })]);
+}
+
+#[test]
+fn recall_and_takeover_withdraw_an_attempt_awaiting_gpu() {
+    let attempt = attempt(1);
+    for (event, replies) in [
+        (AgentEvent::Message(ToAgent::Recall { attempt }), vec![AgentEffect::Send(ToManager::Recalled { attempt })]),
+        (AgentEvent::TakenOver, vec![]),
+    ] {
+        let mut harness = harness_awaiting_gpu();
+        assert_eq!(harness.handle(event), [AgentEffect::Withdraw { attempt }]);
+        assert_eq!(harness.handle(AgentEvent::WithdrawReply { attempt, was_withdrawn: true }), replies);
+        assert_eq!(harness.agent.running_count(), 0);
+    }
 }

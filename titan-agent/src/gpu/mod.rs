@@ -2,8 +2,8 @@
 //! the agent, or reserved by another batch.
 //!
 //! The manager only counts devices. The agent picks them, because a task's environment determines which devices the
-//! task may use. If those devices are assigned to other tasks, the task waits on this host. If they are occupied, the
-//! task returns to the manager's queue.
+//! task may use. If those devices are assigned to other tasks, the task waits on this host, and does not count as
+//! started. If they are occupied, the task returns to the manager's queue.
 
 mod amd;
 pub mod detect;

@@ -58,19 +58,33 @@ impl CommandAttempt {
         AttemptKey { task: self.task, attempt: self.id }
     }
 
+    pub(super) fn needs_gpus(&self) -> bool {
+        self.job.spec.required_gpu_thousandths() > 0
+    }
+
     pub(super) fn warn(&self, message: String) {
         self.host.warn(&self.reporter, message);
     }
 
     /// Acquires the resources that the job requests. Warns the user if processes outside Titan occupy the GPUs.
+    ///
+    /// An attempt that needs GPUs reports its start once it has them.
     pub(super) fn acquire_resources(
         &self,
         environment: &TaskEnvironment,
         is_stop_requested: impl Fn() -> bool,
     ) -> Result<ResourceGrant, AttemptOutcome> {
-        let grant = self.host.resources.acquire(&self.job.spec, &self.host.name, environment, is_stop_requested);
-        if let Err(AttemptOutcome::Failed { reason, cause: FailureCause::GpuBusy, .. }) = &grant {
-            self.warn(format!("a task is waiting for a free GPU: {reason}"));
+        let acquire = || self.host.resources.acquire(&self.job.spec, &self.host.name, environment, is_stop_requested);
+        if !self.needs_gpus() {
+            return acquire();
+        }
+        let grant = self.stop_handle.allow_withdrawal_during(acquire).ok_or(AttemptOutcome::Cancelled)?;
+        match &grant {
+            Ok(_) => self.reporter.report(AttemptEvent::Started, false),
+            Err(AttemptOutcome::Failed { reason, cause: FailureCause::GpuBusy, .. }) => {
+                self.warn(format!("a task is waiting for a free GPU: {reason}"));
+            }
+            Err(_) => {}
         }
         grant
     }

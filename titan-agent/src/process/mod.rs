@@ -140,7 +140,7 @@ impl CommandExecutor {
     /// Queues an attempt to run in the next free slot.
     ///
     /// The listener receives the attempt's output and outcome, unless the attempt is withdrawn or this method returns
-    /// an error. If `report_start` is set, the listener is also notified when the attempt gets a slot.
+    /// an error. If `report_start` is set, the listener is also notified when the attempt has its slot and GPUs.
     pub(crate) fn start(
         &mut self,
         key: AttemptKey,
@@ -180,7 +180,7 @@ impl CommandExecutor {
             stop_handle,
         });
         pool.submit(id, move |slot_context| {
-            if report_start {
+            if report_start && !attempt.needs_gpus() {
                 attempt.reporter.report(AttemptEvent::Started, true);
             }
             attempt.run_in_slot(slot_context);
@@ -207,10 +207,12 @@ impl CommandExecutor {
         }
     }
 
-    /// Removes an attempt that is still waiting for a slot. Returns true on success, in which case the attempt never
-    /// runs and produces no events.
+    /// Removes an attempt that is still waiting for a slot or for GPUs. Returns true on success, in which case the
+    /// attempt never runs and produces no events.
     pub(crate) fn withdraw(&mut self, attempt: AttemptId) -> bool {
-        let is_withdrawn = self.task_pool.withdraw(attempt) || self.service_pool.withdraw(attempt);
+        let is_withdrawn = self.task_pool.withdraw(attempt)
+            || self.service_pool.withdraw(attempt)
+            || self.stop_handles.get(&attempt).is_some_and(|stop_handle| stop_handle.withdraw());
         if is_withdrawn {
             self.on_finished(attempt);
         }
@@ -253,6 +255,7 @@ impl CommandAttempt {
         // another attempt.
         let pins_thread = self.job.spec.cpus > 0;
         let completion = match panics::catch(|| run::run_attempt(&mut self)) {
+            Ok(_) if self.stop_handle.is_withdrawn() => return,
             // The interruption may have killed the job's setup script, which is then not at fault.
             Ok(Ok(AttemptCompletion::CommandFinished { process: None, streamed_bytes: 0, .. }))
                 if self.stop_handle.is_interrupted() =>

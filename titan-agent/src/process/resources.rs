@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex, OnceLock};
 use titan_platform::cgroup::{DelegatedCgroup, TaskCgroup};
 use titan_platform::cores::CoreReservation;
 use titan_platform::sync::lock;
-use titan_proto::command::{CommandJob, GPU_RESOURCE, THOUSANDTHS_PER_GPU};
+use titan_proto::command::CommandJob;
 use titan_proto::id::AttemptId;
 use titan_proto::message::AttemptOutcome;
 
@@ -55,12 +55,8 @@ impl ResourceAllocator {
     ) -> Result<ResourceGrant, AttemptOutcome> {
         // A job requests GPUs either with `--gpus` or as a custom resource. A custom resource applies only within
         // its batch.
-        let gpu_resource_count =
-            job.resources.iter().find(|(name, _)| name == GPU_RESOURCE).map_or(0, |(_, count)| *count);
-        let gpu_request = GpuRequest {
-            thousandths: job.gpu_thousandths.max(gpu_resource_count.saturating_mul(THOUSANDTHS_PER_GPU)),
-            is_exclusive: job.gpu_thousandths > 0,
-        };
+        let gpu_request =
+            GpuRequest { thousandths: job.required_gpu_thousandths(), is_exclusive: job.gpu_thousandths > 0 };
         let get_env = |name: &str| environment.get(name).map(|value| value.to_string_lossy().into_owned());
         let gpu_assignment = (gpu_request.thousandths > 0)
             .then(|| self.gpus.assign(gpu_request, &get_env, host_name, is_stop_requested))

@@ -23,8 +23,19 @@ pub(super) enum ReplicaStopReason {
 #[derive(Default)]
 pub(super) struct StopHandle(Mutex<StopHandleState>);
 
+/// The progress of an attempt's wait for GPUs, during which it can be withdrawn although it has a thread.
+#[derive(Default, PartialEq, Eq)]
+enum GpuWait {
+    #[default]
+    NotStarted,
+    Waiting,
+    Withdrawn,
+    Finished,
+}
+
 #[derive(Default)]
 struct StopHandleState {
+    gpu_wait: GpuWait,
     is_cancelled: bool,
     /// Whether the attempt was cancelled because the agent exits.
     is_interrupted: bool,
@@ -47,6 +58,37 @@ impl StopHandle {
         let (reader, writer) = io::pipe()?;
         state.pipe = Some(writer);
         Ok(Some(reader))
+    }
+
+    /// Runs `wait`, during which [`Self::withdraw`] succeeds. Returns `None` if the attempt was withdrawn.
+    ///
+    /// An attempt that waits again after a failed spawn has reported its start, and cannot be withdrawn.
+    pub(super) fn allow_withdrawal_during<T>(&self, wait: impl FnOnce() -> T) -> Option<T> {
+        let advance = |from, to| {
+            let mut state = lock(&self.0);
+            if state.gpu_wait == from {
+                state.gpu_wait = to;
+            }
+        };
+        advance(GpuWait::NotStarted, GpuWait::Waiting);
+        let result = wait();
+        advance(GpuWait::Waiting, GpuWait::Finished);
+        (!self.is_withdrawn()).then_some(result)
+    }
+
+    /// Stops the attempt if it is waiting for GPUs. Returns true in that case, and its task then never starts.
+    pub(super) fn withdraw(&self) -> bool {
+        let mut state = lock(&self.0);
+        let can_withdraw = state.gpu_wait == GpuWait::Waiting && !state.is_cancelled;
+        if can_withdraw {
+            state.gpu_wait = GpuWait::Withdrawn;
+            state.pipe = None;
+        }
+        can_withdraw
+    }
+
+    pub(super) fn is_withdrawn(&self) -> bool {
+        lock(&self.0).gpu_wait == GpuWait::Withdrawn
     }
 
     pub(super) fn cancel(&self) {
@@ -105,4 +147,20 @@ impl StopHandle {
 /// Returns true if a stop request is pending on the pipe. Does not block.
 pub(super) fn is_stop_requested(stop_pipe: &PipeReader) -> bool {
     wait_readable([Some(stop_pipe.as_fd())], Duration::ZERO)[0]
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn attempt_can_be_withdrawn_only_during_its_first_wait() {
+        let waiting = StopHandle::default();
+        assert_eq!(waiting.allow_withdrawal_during(|| assert!(waiting.withdraw())), None);
+
+        let started = StopHandle::default();
+        assert!(!started.withdraw());
+        assert_eq!(started.allow_withdrawal_during(|| ()), Some(()));
+        assert_eq!(started.allow_withdrawal_during(|| started.withdraw()), Some(false));
+    }
 }

@@ -450,7 +450,7 @@ impl SimAgent {
                 self.oracle.record_discard(attempt);
                 self.streams.discard(attempt);
             }
-            AgentEffect::Start { attempt, task, payload, waits_for_slot: false, .. } => {
+            AgentEffect::Start { attempt, task, payload, reports_start: false, .. } => {
                 self.start_command(attempt, task, &payload);
             }
             AgentEffect::Stop { attempt } => self.signal_command(attempt, CommandExit::Stopped),
@@ -469,7 +469,7 @@ impl SimAgent {
                     self.signal_command(attempt, CommandExit::Stopped);
                 }
             }
-            AgentEffect::Start { waits_for_slot: true, .. } | AgentEffect::Withdraw { .. } => {
+            AgentEffect::Start { reports_start: true, .. } | AgentEffect::Withdraw { .. } => {
                 unreachable!("simulated batches are too small to queue commands ahead of their slots")
             }
             AgentEffect::AddFileEntries { set, entries } => {

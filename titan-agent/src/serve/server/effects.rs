@@ -54,9 +54,9 @@ impl AgentServer {
                     .into_iter()
                     .for_each(|sent_dir| self.send_to_fetcher(FetchCommand::Delete(sent_dir)));
             }
-            AgentEffect::Start { attempt, task, attempt_count, payload, waits_for_slot } => {
+            AgentEffect::Start { attempt, task, attempt_count, payload, reports_start } => {
                 let inputs = self.staged_inputs.remove(&attempt).unwrap_or_default();
-                self.start_queue.push(PendingStart { attempt, task, attempt_count, payload, inputs, waits_for_slot });
+                self.start_queue.push(PendingStart { attempt, task, attempt_count, payload, inputs, reports_start });
             }
             AgentEffect::Withdraw { attempt } => {
                 let was_withdrawn = self.withdraw(attempt);

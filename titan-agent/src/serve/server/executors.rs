@@ -102,10 +102,10 @@ impl Executors {
     ///
     /// After submitting kernel tasks, the caller must call [`SlotPool::wake_all`].
     pub(super) fn start(&mut self, pending_start: PendingStart) -> Result<(), AttemptOutcome> {
-        let PendingStart { attempt, task, attempt_count, payload, inputs, waits_for_slot } = pending_start;
+        let PendingStart { attempt, task, attempt_count, payload, inputs, reports_start } = pending_start;
         match payload {
             TaskPayload::Command(command) => {
-                self.commands.start(AttemptKey { task, attempt }, attempt_count, *command, inputs, waits_for_slot)?;
+                self.commands.start(AttemptKey { task, attempt }, attempt_count, *command, inputs, reports_start)?;
             }
             TaskPayload::Kernel => self.kernels.start(attempt, task.job, task.index, None),
             TaskPayload::KernelWithParams { params, index } => {
@@ -115,7 +115,7 @@ impl Executors {
         Ok(())
     }
 
-    /// Withdraws a command that is waiting for a slot, and returns true on success. Kernel tasks cannot be withdrawn.
+    /// Withdraws a command that is waiting to start, and returns true on success. Kernel tasks cannot be withdrawn.
     pub(super) fn withdraw(&mut self, attempt: AttemptId) -> bool {
         self.commands.contains(attempt) && self.commands.withdraw(attempt)
     }

@@ -18,17 +18,18 @@ pub(super) struct PendingStart {
     pub(super) attempt_count: u32,
     pub(super) payload: TaskPayload,
     pub(super) inputs: StagedInputs,
-    /// Whether the attempt must wait for a free slot, and report when it gets one.
-    pub(super) waits_for_slot: bool,
+    /// Whether the attempt may have to wait for a slot or for GPUs, and reports when it starts.
+    pub(super) reports_start: bool,
 }
 
 impl PendingStart {
     /// Returns true if the attempt could crash the agent, and must therefore be announced first.
     ///
     /// Kernels run inside the agent's process. Commands run in their own processes, but a retry is treated as a risk
-    /// too, because its previous attempt may have killed an agent.
+    /// too, because its previous attempt may have killed an agent. One that reports its own start has no announcement
+    /// to wait for.
     fn may_crash_agent(&self) -> bool {
-        !self.is_command() || self.attempt_count > 1
+        !self.is_command() || (self.attempt_count > 1 && !self.reports_start)
     }
 
     pub(super) fn is_command(&self) -> bool {
@@ -112,7 +113,7 @@ mod tests {
     fn pending_start(number: u32, attempt_count: u32, payload: TaskPayload) -> PendingStart {
         let attempt = AttemptId { epoch: Epoch(1), number };
         let task = TaskId { job: JobId(0), index: number };
-        PendingStart { attempt, task, attempt_count, payload, inputs: StagedInputs::default(), waits_for_slot: false }
+        PendingStart { attempt, task, attempt_count, payload, inputs: StagedInputs::default(), reports_start: false }
     }
 
     fn kernel_task(number: u32) -> PendingStart {
