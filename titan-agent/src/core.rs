@@ -323,7 +323,7 @@ impl Agent {
         } else if self.queue.len() >= MAX_QUEUED_ATTEMPTS {
             ManagerProtocolError::QueueFull
         } else {
-            if let TaskPayload::Command(command) = &queued.payload
+            if let Some(command) = queued.payload.command()
                 && !command.inputs.is_empty()
             {
                 effects.push(AgentEffect::StageInputs { attempt: queued.attempt, sets: command.inputs.clone() });

@@ -114,6 +114,15 @@ impl CommandJob {
     }
 }
 
+/// Values that replace the fields of the same names in a [`CommandJob`] for one attempt.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(missing_docs, reason = "`CommandJob` documents the fields")]
+pub struct AttemptLimits {
+    pub cpus: u32,
+    pub memory_bytes: u64,
+    pub timeout_ms: u64,
+}
+
 /// The working directory of a command job's tasks.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TaskWorkdir {

@@ -122,7 +122,7 @@ impl Agent {
     /// thread for each command.
     fn can_dispatch_early(&self, queued: &QueuedAttempt) -> bool {
         let usable_slots = self.capacity as usize;
-        matches!(queued.payload, TaskPayload::Command(_))
+        queued.payload.command().is_some()
             && queued.attempt_count <= 1
             && !self.gpu_jobs.contains(&queued.task.job)
             && self.average_command_time < FAST_COMMAND_THRESHOLD
@@ -156,7 +156,7 @@ impl Agent {
 
 fn attempt_kind(payload: &TaskPayload, attempt_count: u32) -> AttemptKind {
     match payload {
-        TaskPayload::Command(_) => AttemptKind::Command,
+        TaskPayload::Command(_) | TaskPayload::CommandWithLimits(..) => AttemptKind::Command,
         TaskPayload::Kernel | TaskPayload::KernelWithParams { .. } if attempt_count > 1 => AttemptKind::KernelRetry,
         TaskPayload::Kernel | TaskPayload::KernelWithParams { .. } => AttemptKind::Kernel,
     }

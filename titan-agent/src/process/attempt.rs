@@ -7,7 +7,7 @@ use std::path::Path;
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex};
 
-use titan_proto::command::{AgentPlaceholder, CommandJob, CommandTask};
+use titan_proto::command::{AgentPlaceholder, AttemptLimits, CommandJob, CommandTask};
 use titan_proto::id::{AttemptId, TaskId};
 use titan_proto::message::{AttemptOutcome, FailureCause};
 
@@ -22,15 +22,26 @@ use crate::attempt_events::{AttemptEvent, AttemptReporter};
 use crate::files::StagedInputs;
 use crate::files::retained::AttemptKey;
 
+/// The environment that a job's setup script produced, or the script's failure.
+type SetupResult = Result<Arc<BaseEnvironment>, AttemptOutcome>;
+
 /// A command job, together with the cached state that its attempts share.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(super) struct LoadedCommandJob {
     pub(super) spec: CommandJob,
-    /// The environment that the job's setup script produced, or the script's failure. `None` until the script has run.
-    pub(super) setup_result: Mutex<Option<Result<Arc<BaseEnvironment>, AttemptOutcome>>>,
-    pub(super) program_cache: ProgramCache,
+    /// `None` until the setup script has run.
+    pub(super) setup_result: Arc<Mutex<Option<SetupResult>>>,
+    pub(super) program_cache: Arc<ProgramCache>,
     /// Whether the tasks' output files are added to the blob cache.
-    pub(super) caches_outputs: AtomicBool,
+    pub(super) caches_outputs: Arc<AtomicBool>,
+}
+
+impl LoadedCommandJob {
+    /// Returns the job as an attempt with its own limits sees it. The cached state remains shared.
+    pub(super) fn with_limits(&self, AttemptLimits { cpus, memory_bytes, timeout_ms }: AttemptLimits) -> Self {
+        let job = self.clone();
+        Self { spec: CommandJob { cpus, memory_bytes, timeout_ms, ..job.spec }, ..job }
+    }
 }
 
 /// Everything that a thread needs to run one attempt of a command task.

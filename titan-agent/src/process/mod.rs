@@ -48,10 +48,10 @@ mod task_dir;
 mod tree;
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
-use titan_proto::command::{CommandJob, CommandTask};
+use titan_proto::command::{AttemptLimits, CommandJob, CommandTask};
 use titan_proto::id::{AttemptId, JobId};
 use titan_proto::message::{AttemptOutcome, MAX_SLOTS};
 
@@ -65,7 +65,6 @@ use attempt::{CommandAttempt, LoadedCommandJob};
 pub(crate) use host_context::{FDS_PER_ATTEMPT, HostContext};
 pub(crate) use output_sink::OutputBudget;
 use output_sink::OutputSink;
-use path_search::ProgramCache;
 use stop::{ReplicaStopReason, StopHandle};
 
 /// Stack size of an attempt's thread. The thread reads the task's pipes into a 64 KiB stack buffer.
@@ -113,9 +112,9 @@ impl CommandExecutor {
             job_id,
             Arc::new(LoadedCommandJob {
                 spec,
-                setup_result: Mutex::default(),
-                program_cache: ProgramCache::default(),
-                caches_outputs: AtomicBool::new(false),
+                setup_result: Arc::default(),
+                program_cache: Arc::default(),
+                caches_outputs: Arc::default(),
             }),
         );
     }
@@ -146,11 +145,13 @@ impl CommandExecutor {
         key: AttemptKey,
         attempt_number: u32,
         command: CommandTask,
+        limits: Option<AttemptLimits>,
         inputs: StagedInputs,
         report_start: bool,
     ) -> Result<(), AttemptOutcome> {
         let AttemptKey { task, attempt: id } = key;
-        let job = self.jobs.get(&task.job).cloned().ok_or_else(|| AttemptOutcome::failed(UNKNOWN_JOB))?;
+        let job = self.jobs.get(&task.job).ok_or_else(|| AttemptOutcome::failed(UNKNOWN_JOB))?;
+        let job = limits.map_or_else(|| Arc::clone(job), |limits| Arc::new(job.with_limits(limits)));
         let pool = if job.spec.service.is_some() { &self.service_pool } else { &self.task_pool };
         let reporter = AttemptReporter { attempt: id, listener: Arc::clone(&self.listener), backlog: pool.backlog() };
         let output_reporter = reporter.clone();

@@ -103,9 +103,13 @@ impl Executors {
     /// After submitting kernel tasks, the caller must call [`SlotPool::wake_all`].
     pub(super) fn start(&mut self, pending_start: PendingStart) -> Result<(), AttemptOutcome> {
         let PendingStart { attempt, task, attempt_count, payload, inputs, reports_start } = pending_start;
+        let key = AttemptKey { task, attempt };
         match payload {
             TaskPayload::Command(command) => {
-                self.commands.start(AttemptKey { task, attempt }, attempt_count, *command, inputs, reports_start)?;
+                self.commands.start(key, attempt_count, *command, None, inputs, reports_start)?;
+            }
+            TaskPayload::CommandWithLimits(command, limits) => {
+                self.commands.start(key, attempt_count, *command, Some(*limits), inputs, reports_start)?;
             }
             TaskPayload::Kernel => self.kernels.start(attempt, task.job, task.index, None),
             TaskPayload::KernelWithParams { params, index } => {

@@ -33,7 +33,7 @@ impl PendingStart {
     }
 
     pub(super) fn is_command(&self) -> bool {
-        matches!(self.payload, TaskPayload::Command(_))
+        self.payload.command().is_some()
     }
 }
 
