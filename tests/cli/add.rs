@@ -51,6 +51,15 @@ fn added_values_are_parsed_with_map_options() {
 }
 
 #[test]
+fn added_values_get_their_own_limits() {
+    let env = TestEnv::new();
+    let process = spawn_blocked_map(&env, "--cpus {}", "echo {} $OMP_NUM_THREADS", "::: 1");
+    env.run_titan("add map 1 x").assert_exit_code(2).assert_stderr_contains("invalid cpus 'x' in row 2");
+    env.run_titan("add map 01").assert_exit_code(0);
+    assert_eq!(unblock_and_read_stdout(&env, process), "1 1\n01 1\n");
+}
+
+#[test]
 fn multiple_sources_form_cartesian_product() {
     let env = TestEnv::new();
     let process = spawn_blocked_map(&env, "", "echo {#} {2} {1}", "::: a ::: 1");

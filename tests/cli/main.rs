@@ -131,6 +131,8 @@ mod resume_settings;
 #[cfg(target_os = "linux")]
 mod rolling_update;
 #[cfg(target_os = "linux")]
+mod row_limits;
+#[cfg(target_os = "linux")]
 mod scripts;
 #[cfg(target_os = "linux")]
 mod security;

@@ -103,6 +103,15 @@ fn resume_after_sigkill_does_not_wait_for_lease() {
 }
 
 #[test]
+fn rows_that_exceed_the_allocations_fail_alone() {
+    let Some(slurm) = SlurmCluster::start(2) else { return };
+    let map = "$titan map --slurm='-N2 --mem=300 -t 10' --memory {1} --timeout {2} echo ::: 20G 50M 50M :::+ 1m 1h 1m";
+    let output = slurm.run_sh(map).assert_exit_code(EXIT_TASKS_FAILED);
+    output.assert_stderr_contains("300 MiB of memory").assert_stderr_contains("time limit (-t 10)");
+    assert_eq!(output.stdout_text(), "50M 1m\n");
+}
+
+#[test]
 fn tasks_use_allocated_resources_and_survive_node_loss() {
     let Some(slurm) = SlurmCluster::start(2) else { return };
     let env = slurm.env();

@@ -46,18 +46,21 @@ impl TaskLimits {
     }
 
     /// A limit that suits one job could kill the tasks of another, so the limits of the other jobs only rise.
+    /// They therefore keep their placeholders.
     fn apply(self, jobs: &mut [Job], failures: &Failures) {
         for (job, id) in jobs.iter_mut().zip((0..).map(JobId)).filter(|(job, _)| job.service.is_none()) {
             if let Some(timeout) = self.timeout
                 && (is_meant(id, FailureKind::TimedOut, failures) || job.timeout.is_some_and(|old| old < timeout))
             {
                 job.timeout = Some(timeout);
+                job.limits.timeout = None;
             }
             if let Some(bytes) = self.memory_bytes
                 && (is_meant(id, FailureKind::MemoryLimitExceeded, failures)
-                    || (1..bytes).contains(&job.request.memory_bytes))
+                    || job.max_memory_bytes().is_some_and(|old| old < bytes))
             {
                 job.request.memory_bytes = bytes;
+                job.limits.memory.clear();
             }
         }
     }
@@ -74,6 +77,18 @@ fn is_meant(job: JobId, exceeded: FailureKind, failures: &Failures) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn new_memory_replaces_list_of_other_job_only_if_it_exceeds_all_sizes() {
+        let mut jobs = [["1G", "9G"], ["1G", "9G"], ["1G", "2G"]].map(|sizes| {
+            let mut job = Job::default();
+            job.limits.memory = sizes.map(|size| size.as_bytes().into()).into();
+            job
+        });
+        let failures = Failures::from([(JobId(0), FailureKind::MemoryLimitExceeded)]);
+        TaskLimits { timeout: None, memory_bytes: Some(5 << 30) }.apply(&mut jobs, &failures);
+        assert_eq!(jobs.map(|job| job.limits.is_empty()), [true, false, true]);
+    }
 
     #[test]
     fn limits_of_other_jobs_than_the_failed_ones_only_rise() {

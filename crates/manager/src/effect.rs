@@ -16,6 +16,7 @@ use titan_proto::service::ServiceEndpoint;
 use crate::control::{ControlCommand, ParameterValues, RequestId};
 use crate::explanation::Explanation;
 use crate::id::{HostId, WorkerId};
+use crate::row_limits::MemoryRaise;
 use crate::saved_state::{AttemptInfo, SavedState};
 use crate::status::TaskLifecycle;
 
@@ -156,6 +157,9 @@ pub enum ManagerRecord {
     ValuesAppended { request: RequestId, first_task: TaskId, values: Vec<ParameterValues> },
     /// Scheduling state has changed.
     Saved(SavedState),
+    /// An attempt was killed for its memory, and its task gets more. This counts against neither the retry limit nor
+    /// the host. Since batch format 6.
+    MemoryRaised { task: TaskId, attempt: AttemptId, host: HostId, reason: FailureReason, raise: MemoryRaise },
 }
 
 impl ManagerRecord {
@@ -171,7 +175,9 @@ impl ManagerRecord {
     /// Returns the attempt that this record marks as finished, if any.
     pub fn finished_attempt(&self) -> Option<AttemptId> {
         match self {
-            Self::AttemptDropped { attempt } | Self::AttemptFailed { attempt, .. } => Some(*attempt),
+            Self::AttemptDropped { attempt }
+            | Self::AttemptFailed { attempt, .. }
+            | Self::MemoryRaised { attempt, .. } => Some(*attempt),
             Self::ResultAccepted(result) => Some(result.attempt),
             Self::TaskFinished { outcome, .. } => outcome.attempt,
             Self::JobGrown { .. }
@@ -285,6 +291,8 @@ pub enum ManagerReport {
     RunsAgain { task: TaskId },
     /// A running attempt was stopped by its agent, which is exiting.
     AttemptLost { task: TaskId, host: HostId },
+    /// An attempt was killed for its memory. Its task runs again with `memory_bytes`, without using up a retry.
+    MemoryRaised { task: TaskId, host: HostId, reason: String, memory_bytes: u64 },
 }
 
 /// Why a batch has finished.

@@ -13,6 +13,7 @@ use crate::effect::{FinishReason, ManagerRecord};
 pub use crate::id::{HostId, WorkerId};
 pub use crate::join::JobDependency;
 use crate::join::KeyJoins;
+use crate::row_limits::SharedRowLimits;
 
 /// The labels whose values only a host's agent can report.
 pub const AGENT_LABELS: [&str; 2] = ["os", "arch"];
@@ -127,8 +128,11 @@ pub struct JobSpec {
     pub retry_delay: Option<Duration>,
     /// Minimum memory per slot that a worker must have to run the tasks.
     pub slot_memory_bytes: u64,
-    /// Resources that each task needs in addition to a slot.
+    /// Resources that each task needs in addition to a slot. With `row_limits`, its cores and memory are lower bounds.
     pub request: ResourceRequest,
+    /// Set if the cores, the memory or the timeout can differ between tasks or attempts.
+    #[serde(skip)]
+    pub row_limits: Option<SharedRowLimits>,
     /// Policy for rerunning a task whose previous attempt may still be running.
     pub rerun: RerunPolicy,
     /// Tasks with a higher priority are scheduled first.
@@ -174,6 +178,7 @@ impl JobSpec {
             retry_delay: None,
             slot_memory_bytes: 0,
             request: ResourceRequest::default(),
+            row_limits: None,
             rerun: RerunPolicy::Anytime,
             priority: 0,
             expected_duration: None,
@@ -289,4 +294,6 @@ pub enum ManagerEvent {
     },
     /// [`crate::ManagerEffect::ReadRows`] has failed.
     RowsInvalid { job: JobId, reason: String },
+    /// These on-demand hosts will have the cores and the memory of `capacity`, as another host of their pool does.
+    PoolMeasured { hosts: Vec<HostId>, capacity: WorkerCapacity },
 }

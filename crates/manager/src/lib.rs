@@ -65,6 +65,7 @@ pub mod journal;
 mod manager;
 pub mod policy;
 mod resources;
+mod row_limits;
 pub mod saved_state;
 mod scheduler;
 mod state;
@@ -87,6 +88,7 @@ pub use event::{
 pub use explanation::Explanation;
 pub use join::{KeyColumn, KeyJoin, KeyJoins, KeyedRows};
 pub use manager::{LeaseWait, Manager, ReplicaView, WorkerView};
+pub use row_limits::{MemoryRaise, RowLimitSource, RowLimits, SharedRowLimits};
 pub use saved_state::SavedState;
 pub use status::{TaskCounts, TaskLifecycle};
 pub use task_durations::MAX_QUEUE_DEPTH;

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use titan_proto::command::AttemptLimits;
 use titan_proto::id::{AttemptId, JobId, TaskId};
 use titan_proto::time::Timestamp;
 
@@ -190,6 +191,8 @@ pub(crate) struct AssignedAttempt {
     pub(crate) task: TaskId,
     pub(crate) worker: WorkerId,
     pub(crate) phase: AttemptPhase,
+    /// The attempt's own limits, or `None` if it has those of its job.
+    pub(crate) limits: Option<AttemptLimits>,
     /// Time at which the attempt got a free slot, if it counts toward [`Worker::slot_idle_time`].
     pub(crate) slot_free_at: Option<Timestamp>,
     /// Time at which the worker reported the attempt as started.

@@ -29,7 +29,7 @@ const MAGIC: &[u8] = b"TITANSP";
 /// The current body version.
 const BODY_VERSION: u8 = 2;
 /// The current batch format.
-const BATCH_FORMAT: u8 = 5;
+const BATCH_FORMAT: u8 = 6;
 /// Size of the length and CRC-32 that precede each section.
 const SECTION_PREFIX_BYTES: usize = 12;
 const MAX_HEADER_BYTES: usize = 64 << 10;
@@ -139,8 +139,8 @@ impl BatchSpecification {
         match format {
             None => keep_rendering_behavior(&mut batch, &[FORMAT_2, FORMAT_3]),
             Some(3) => keep_rendering_behavior(&mut batch, &[FORMAT_3]),
-            // Format 5 only adds journal entries, and keys whose defaults suit earlier batches.
-            Some(4 | BATCH_FORMAT) => {}
+            // Formats 5 and 6 only add journal entries, and keys whose defaults suit earlier batches.
+            Some(4..=BATCH_FORMAT) => {}
             Some(_) => return None,
         }
         Some(Self { header, secret, batch })

@@ -1,16 +1,20 @@
 //! The hints below the summary of a batch with failed tasks. A retry is suggested only if it can succeed.
 
+use std::time::Duration;
+
 use titan_engine::outcome::BatchOutcome;
 use titan_engine::tasks::command::task_files;
 use titan_engine::tasks::spec::workdir;
 use titan_lifecycle::scripts;
+use titan_manager::RowLimits;
 use titan_proto::command::TaskWorkdir;
 use titan_proto::failure::{FailureKind, FailureReason};
 use titan_proto::id::TaskId;
-use titan_spec::batch::BatchKind;
+use titan_spec::batch::{BatchKind, Job, JobValues};
 
 use super::final_report::FinalReport;
 use super::{TerminalPresenter, missing_file_hint};
+use crate::progress::failure_examples::FailureExample;
 
 /// What the user can do about a failure.
 #[derive(PartialEq, Eq)]
@@ -74,6 +78,9 @@ impl FinalReport<'_> {
         if task_files(job, &example.values, u64::from(example.task_index) + 1, runs_in_scratch).is_err() {
             return Some("correct the path, and start a new batch".to_owned());
         }
+        if row_limits(job, &example).is_none() {
+            return Some("correct the value, and start a new batch".to_owned());
+        }
         scripts::suggest_bash(batch, job, &format!("{reason}\n{}", example.stderr))
             .or_else(|| missing_file_hint::suggest(batch, job, &example))
     }
@@ -87,11 +94,22 @@ impl FinalReport<'_> {
                 .filter_map(|task| self.presenter.batch.jobs.get(task.job.0 as usize))
                 .filter(|job| job.service.is_none())
         };
+        let rows_with = |kind: FailureKind| {
+            self.presenter.progress.failure_examples.of_kind(kind).into_iter().filter_map(|example| {
+                let job = self.presenter.batch.jobs.get(example.job.0 as usize)?;
+                row_limits(job, &example).filter(|_| !job.limits.is_empty())
+            })
+        };
+        let row_timeouts = rows_with(FailureKind::TimedOut).map(|row| Duration::from_millis(row.timeout_ms));
+        let row_sizes = rows_with(FailureKind::MemoryLimitExceeded).flat_map(|row| row.memory_sizes_bytes);
         let mut subcommand = "resume --retry-failed".to_owned();
-        if let Some(timeout) = jobs_with(FailureKind::TimedOut).filter_map(|job| job.timeout).max() {
+        if let Some(timeout) = jobs_with(FailureKind::TimedOut).filter_map(|job| job.timeout).chain(row_timeouts).max()
+        {
             subcommand += &format!(" --timeout {}s", (timeout.as_secs_f64() * 2.0).ceil());
         }
-        if let Some(bytes) = jobs_with(FailureKind::MemoryLimitExceeded).map(|job| job.request.memory_bytes).max() {
+        if let Some(bytes) =
+            jobs_with(FailureKind::MemoryLimitExceeded).filter_map(Job::max_memory_bytes).chain(row_sizes).max()
+        {
             // A limit that is enforced by polling can be exceeded by far.
             let groups = self.summary.tally.failure_groups.as_slice().iter();
             let bytes = groups
@@ -103,4 +121,10 @@ impl FinalReport<'_> {
         }
         subcommand
     }
+}
+
+/// Returns the limits of a failed task, or `None` if they are invalid.
+fn row_limits(job: &Job, FailureExample { values, task_index, .. }: &FailureExample) -> Option<RowLimits> {
+    let position = if let JobValues::Array(array) = &job.values { array.position(*task_index) } else { *task_index };
+    job.row_limits(values, u64::from(position) + 1).ok()
 }

@@ -67,6 +67,9 @@ pub(super) fn run(args: &AddArgs) -> Result<u8, CliError> {
     if rows.is_empty() {
         return Err(add_error_context(Error::usage("the input has no values")).into());
     }
+    for (row_number, values) in (1..).zip(&rows) {
+        batch.jobs[0].row_limits(values, row_number).map_err(|error| add_error_context(error.into()))?;
+    }
     handle.add_values(OPERATION, &batch, &rows)?;
     args.target.print_confirmation(&handle, "add", &format!("added {}", pluralize(rows.len() as u64, "task")))
 }

@@ -5,13 +5,14 @@
 
 use std::collections::BTreeSet;
 use std::path::Path;
+use std::time::Duration;
 
 use titan_config::cluster::Reach;
 use titan_config::cluster::slots::Slots;
 use titan_config::templates::shell;
 use titan_config::text::{pluralize, printable};
-use titan_config::units::human_size;
-use titan_manager::RerunPolicy;
+use titan_config::units::{exact_duration, human_size};
+use titan_manager::{RerunPolicy, RowLimits};
 use titan_project::files::listing::InputFileKind;
 use titan_project::files::{TaskFiles, listing};
 use titan_project::python::PythonDependencies;
@@ -133,4 +134,21 @@ pub(super) fn describe_rerun_policy(policy: RerunPolicy) -> &'static str {
             "after a host failure, Titan reruns a task only when the earlier attempt is known to have stopped"
         }
     }
+}
+
+/// Prints what a task requests, unless its job has fixed limits.
+pub(super) fn print_limits(label: &str, job: &Job, values: &[Vec<u8>], task_number: u64) {
+    if job.limits.is_empty() {
+        return;
+    }
+    let RowLimits { cpus, memory_sizes_bytes, timeout_ms } = match job.row_limits(values, task_number) {
+        Ok(limits) => limits,
+        Err(error) => return print_stderr(&format!("{label}: {error}")),
+    };
+    let sizes: Vec<String> = memory_sizes_bytes.into_iter().filter(|bytes| *bytes > 0).map(human_size).collect();
+    let cores = (cpus > 0).then(|| pluralize(cpus.into(), "core"));
+    let memory = (!sizes.is_empty()).then(|| format!("memory {}", sizes.join(", then ")));
+    let timeout = (timeout_ms > 0).then(|| format!("timeout {}", exact_duration(Duration::from_millis(timeout_ms))));
+    let parts: Vec<String> = cores.into_iter().chain(memory).chain(timeout).collect();
+    print_stderr(&format!("{label}: {}", parts.join("; ")));
 }

@@ -66,7 +66,8 @@ pub(super) fn format_notification(notification: &Notification, tally: &BatchTall
                 // `ready_at` is the address of the service replica, not a time.
                 Some(format_line("service", json!({ "job": job, "task": index, "host": host, "ready_at": address })))
             }
-            ManagerReport::AttemptFailed { task, host, reason, .. } => {
+            ManagerReport::AttemptFailed { task, host, reason, .. }
+            | ManagerReport::MemoryRaised { task, host, reason, .. } => {
                 task_event(task, "PENDING", Some(host), None, Some(reason))
             }
             ManagerReport::Requeued { task, host, .. } => task_event(task, "PENDING", Some(host), None, None),

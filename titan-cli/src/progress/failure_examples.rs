@@ -9,6 +9,8 @@ use titan_engine::sinks::record::TaskRecord;
 use titan_manager::TaskLifecycle;
 use titan_platform::sync::lock;
 use titan_proto::capture::CaptureChannel;
+use titan_proto::failure::FailureKind;
+use titan_proto::id::JobId;
 use titan_proto::terminal::visible_text;
 use titan_store::spool::Spool;
 
@@ -22,7 +24,9 @@ const MAX_TAIL_BYTES: usize = 8_000;
 pub(crate) struct FailureExample {
     /// The tail of the task's stderr, as a terminal would show it.
     pub(crate) stderr: String,
+    pub(crate) job: JobId,
     pub(crate) task_index: u32,
+    kind: FailureKind,
     /// The values that were substituted into the task's command.
     pub(crate) values: Vec<Vec<u8>>,
     /// The task's command, quoted for pasting into a shell.
@@ -74,9 +78,22 @@ impl FailureExamples {
         let max_rss_bytes = record.outcome.process.map_or(0, |process| process.max_rss_bytes);
         examples.insert(
             reason.to_string(),
-            FailureExample { stderr, task_index, values, command, max_rss_bytes, host_name },
+            FailureExample {
+                stderr,
+                job: record.outcome.task.job,
+                task_index,
+                kind: reason.kind(),
+                values,
+                command,
+                max_rss_bytes,
+                host_name,
+            },
         );
         Ok(())
+    }
+
+    pub(crate) fn of_kind(&self, kind: FailureKind) -> Vec<FailureExample> {
+        lock(&self.0).values().filter(|example| example.kind == kind).cloned().collect()
     }
 
     pub(crate) fn get(&self, reason: &str) -> Option<FailureExample> {

@@ -2,7 +2,7 @@
 
 use titan_config::templates::shell::quote_for_message;
 use titan_config::text::{pluralize, printable, truncate_chars};
-use titan_config::units::human_duration;
+use titan_config::units::{human_duration, human_size};
 use titan_manager::{ControlCommand, Explanation, HostId, ManagerReport};
 use titan_store::hints::{batch_command, format_explanation};
 
@@ -132,6 +132,14 @@ impl ProgressDisplay {
                         truncate_chars(&printable(reason), MAX_REASON_CHARS)
                     )
                 })
+            }
+            ManagerReport::MemoryRaised { task, host, reason, memory_bytes } => {
+                let should_report = self.reported_events.insert(DedupKey::MemoryRaised(task.job)) || self.verbosity > 0;
+                let id = self.monitor.task_names.id(*task);
+                let reason = truncate_chars(&printable(reason), MAX_REASON_CHARS);
+                let size = human_size(*memory_bytes);
+                should_report
+                    .then(|| format!("task {id} on {}: {reason}; running it again with {size}", host_name(host)))
             }
             ManagerReport::ReplicaReady { task, host, endpoint, .. } => {
                 let id = self.monitor.task_names.id(*task);

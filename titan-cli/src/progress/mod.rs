@@ -105,6 +105,8 @@ enum DedupKey {
     /// A host cannot use all its slots. Reported only once, because the usable number changes whenever tasks start or
     /// finish.
     SlotsReduced(HostId),
+    /// A task of this job has got more memory. Further ones are shown only with `--verbose`.
+    MemoryRaised(JobId),
     /// The setup of a job has failed on a host.
     SetupFailed(JobId, HostId),
     /// A host is unreachable. Reset when the host connects or its session is lost.

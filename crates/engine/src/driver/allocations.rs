@@ -124,6 +124,16 @@ impl AllocationPools {
         }
     }
 
+    /// Returns the event that tells the manager what to expect of the pool of a host that has joined. The pool requests
+    /// no host for a larger task, so the manager must not wait for one.
+    pub(crate) fn measurement(&self, host: HostId) -> Option<ManagerEvent> {
+        let pool = self.0.iter().find(|pool| pool.members.iter().any(|member| member.host == host))?;
+        // A host that is already allocated joins in any case, and may be larger.
+        let is_on_demand = |member: &&PoolMember| member.idle_timeout.is_some() && !member.demand.borrow().is_adopted;
+        let hosts = pool.members.iter().filter(is_on_demand).map(|member| member.host).collect();
+        Some(ManagerEvent::PoolMeasured { hosts, capacity: pool.host_capacity.clone()? })
+    }
+
     /// Records that a host's worker was lost. Returns true if the host belongs to a pool.
     pub(crate) fn on_worker_lost(&mut self, host: HostId) -> bool {
         let member = self.0.iter_mut().flat_map(|pool| &mut pool.members).find(|member| member.host == host);

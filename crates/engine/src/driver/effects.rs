@@ -236,6 +236,7 @@ impl BatchDriver<'_> {
                     task,
                     attempt_count,
                     command,
+                    limits: self.core.manager.attempt_limits(task, attempt),
                 };
                 if let Some(staged) = self.staging.stage(request, &**job_tasks) {
                     self.dispatch_staged(staged);

@@ -114,6 +114,9 @@ impl BatchDriver<'_> {
                     now,
                     ManagerEvent::WorkerJoined { host, worker, capacity, is_host_clean, held_attempts },
                 );
+                if let Some(event) = self.allocations.measurement(host) {
+                    self.handle_event_at(now, event);
+                }
             }
             HostEvent::Messages { worker, messages, traffic } => {
                 self.count_traffic(worker, traffic);

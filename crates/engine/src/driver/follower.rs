@@ -236,6 +236,7 @@ impl<'a> JournalFollower<'a> {
             | Notification::Manager(
                 ManagerReport::Completed { .. }
                 | ManagerReport::AttemptFailed { .. }
+                | ManagerReport::MemoryRaised { .. }
                 | ManagerReport::Control(_)
                 | ManagerReport::Reopened { .. },
             ) => return,

@@ -21,7 +21,7 @@ use titan_project::files::provenance::ProvenanceCheck;
 use titan_project::files::{InputError, SharedVersionIndex, TaskFiles};
 use titan_project::reuse::TaskSignature;
 use titan_project::snapshot::InputSnapshot;
-use titan_proto::command::CommandTask;
+use titan_proto::command::{AttemptLimits, CommandTask};
 use titan_proto::files::FileSetId;
 use titan_proto::id::{AttemptId, JobId, TaskId};
 use titan_proto::message::{TaskPayload, ToAgent};
@@ -87,6 +87,8 @@ pub(crate) struct StagingRequest {
     pub task: TaskId,
     pub attempt_count: u32,
     pub command: Box<CommandTask>,
+    /// `None` if the attempt has the limits of its job.
+    pub limits: Option<AttemptLimits>,
 }
 
 /// The result of staging an attempt.
@@ -110,10 +112,14 @@ pub(crate) struct PreparedStart {
 
 impl StagingRequest {
     fn into_start(self, files: &TaskFiles, file_sets: Vec<(FileSetId, Arc<InputListing>)>) -> Box<PreparedStart> {
-        let Self { attempt, task, attempt_count, mut command, .. } = self;
+        let Self { attempt, task, attempt_count, mut command, limits, .. } = self;
         command.inputs = file_sets.iter().map(|(set_id, _)| *set_id).collect();
         command.outputs = files.outputs.iter().map(|output| output.pattern.clone()).collect();
-        let message = ToAgent::Start { attempt, task, attempt_count, payload: TaskPayload::Command(command) };
+        let payload = match limits {
+            Some(limits) => TaskPayload::CommandWithLimits(command, Box::new(limits)),
+            None => TaskPayload::Command(command),
+        };
+        let message = ToAgent::Start { attempt, task, attempt_count, payload };
         Box::new(PreparedStart { message, file_sets, output_check: OutputCheck::new(files) })
     }
 }

@@ -128,7 +128,9 @@ impl TimelineTracker {
                 let run_time = process.map(|process| Duration::from_micros(process.wall_us));
                 self.record_attempt_wasted(now, *task, *host, run_time, WasteReason::Failed)
             }
-            ManagerReport::HostExcluded { task, host, .. } | ManagerReport::SetupFailed { task, host, .. } => {
+            ManagerReport::HostExcluded { task, host, .. }
+            | ManagerReport::SetupFailed { task, host, .. }
+            | ManagerReport::MemoryRaised { task, host, .. } => {
                 self.record_attempt_wasted(now, *task, *host, None, WasteReason::Failed)
             }
             ManagerReport::Requeued { task, host, .. } => {

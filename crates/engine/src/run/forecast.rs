@@ -179,6 +179,7 @@ impl Forecaster<'_> {
             task,
             attempt_count: 1,
             command,
+            limits: None,
         };
         let staged = match self.staging.stage(request, tasks) {
             Some(staged) => staged,

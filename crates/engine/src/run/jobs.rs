@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use titan_config::Error;
-use titan_config::cluster::{Host, Reach};
 use titan_config::units::human_duration;
 use titan_manager::JobSpec;
 use titan_project::files::InputError;
@@ -15,6 +14,7 @@ use titan_proto::message::JobPayload;
 use titan_spec::batch::{Batch, BatchKind, StdinSpec};
 
 use crate::driver::connection;
+use crate::tasks::limits::longest_allocation;
 use crate::tasks::spec::PreparedJob;
 
 /// Rejects jobs that cannot run on the batch's hosts, or that are too large to send to them.
@@ -58,13 +58,11 @@ fn check_venv(batch: &Batch) -> Result<(), Error> {
 
 /// Rejects a job if every host is a Slurm node whose time limit is no longer than the job's task timeout.
 fn check_allocation_time(batch: &Batch, spec: &JobSpec) -> Result<(), Error> {
-    let time_limit = |host: &Host| if let Reach::Slurm(node) = &host.reach { node.time.clone() } else { None };
-    let time_limits = batch.cluster.hosts.iter().map(time_limit).collect::<Option<Vec<_>>>().unwrap_or_default();
     let timeout = Duration::from_millis(match &spec.work {
         JobPayload::Command(command) => command.timeout_ms,
         JobPayload::Kernel { timeout_ms, .. } => *timeout_ms,
     });
-    match time_limits.into_iter().max() {
+    match longest_allocation(batch) {
         Some((longest_limit, limit_text)) if timeout >= longest_limit => {
             let message = format!(
                 "job '{}': the task timeout ({}) must be shorter than the allocation's time limit ({limit_text})",

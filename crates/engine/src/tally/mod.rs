@@ -240,6 +240,10 @@ impl BatchTally {
                 self.retry_count += u64::from(attempt_number < max_attempts);
                 self.on_attempt_failed(*task, *host);
             }
+            ManagerReport::MemoryRaised { task, host, .. } => {
+                self.retry_count += 1;
+                self.on_attempt_failed(*task, *host);
+            }
             ManagerReport::Unhealthy { host, .. } => self.host_mut(*host).state = HostStatus::Unhealthy,
             ManagerReport::HealthyAgain { host } => self.host_mut(*host).state = HostStatus::Healthy,
             ManagerReport::WorkerLost { host, .. } => self.on_worker_lost(*host),

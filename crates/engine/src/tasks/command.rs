@@ -66,7 +66,7 @@ impl CommandTasks {
     }
 
     /// Returns the values to substitute for a task's placeholders, or `None` if [`JobTasks::release`] has removed them.
-    fn substitution_values(&self, index: u32) -> Option<Vec<Vec<u8>>> {
+    pub(super) fn substitution_values(&self, index: u32) -> Option<Vec<Vec<u8>>> {
         match &self.values {
             TaskValues::Array(array) => Some(array.values(index)),
             TaskValues::Deferred(rows) => {

@@ -7,6 +7,7 @@
 //! - [`kernel_array`]: the tasks of an array of kernel runs.
 //! - [`parts`]: kernel tasks that a program submits one at a time.
 //! - [`spec`]: builds the specification of a job for the manager and the agents.
+//! - `limits`: the cores, memory and timeout of each row.
 //! - [`rerun`]: decides whether the attempts of a task may overlap.
 //! - [`signature`]: what `--reuse` recognizes the task of a command by.
 //! - [`inputs`]: lists the input files to upload when a batch is detached.
@@ -20,6 +21,7 @@ pub mod feed;
 mod fuzz;
 pub mod inputs;
 pub mod kernel_array;
+pub(crate) mod limits;
 pub mod parts;
 mod rerun;
 pub(crate) mod rows;

@@ -25,7 +25,7 @@ use super::kernel_array::{KernelArray, find_kernel, invalid_options_error};
 use super::parts::SubmittedParts;
 use super::signature::Signer;
 use super::table::ValueTable;
-use super::{IndexOnlyTasks, JobTasks, hash_identity, rerun};
+use super::{IndexOnlyTasks, JobTasks, hash_identity, limits, rerun};
 
 /// Default number of retries for a kernel's task.
 pub(super) const DEFAULT_KERNEL_RETRIES: u32 = 2;
@@ -207,7 +207,9 @@ fn prepare_command_job(batch: &Batch, job: &Job, scheduler: &Scheduler, batch_di
         root: batch.cluster.is_local().then(|| batch.root.clone()),
         saved_stdin_path: batch_dir.join(titan_store::saved_pipe::STDIN_FILE),
     };
-    PreparedJob { spec, tasks: PreparedTasks::Command(Arc::new(tasks)) }
+    let tasks = Arc::new(tasks);
+    spec.row_limits = limits::source(batch, &tasks);
+    PreparedJob { spec, tasks: PreparedTasks::Command(tasks) }
 }
 
 /// Returns how many chunks of a pipe may be read ahead of the workers.

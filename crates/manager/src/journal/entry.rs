@@ -357,7 +357,10 @@ impl JournalEntry {
                     ..
                 }
         );
-        (format >= 4 || !requires_format_4) && (format >= 5 || !requires_format_5)
+        let requires_format_6 = matches!(self, Self::Manager { record: ManagerRecord::MemoryRaised { .. }, .. });
+        (format >= 4 || !requires_format_4)
+            && (format >= 5 || !requires_format_5)
+            && (format >= 6 || !requires_format_6)
     }
 
     /// Splits an entry that is too long for one frame into two equivalent entries. Returns `None` if it cannot be

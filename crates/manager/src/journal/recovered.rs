@@ -346,6 +346,12 @@ impl RecoveredState {
                 task.failures += u32::from(is_task_fault);
                 task.attempt_count += u32::from(is_task_fault);
             }
+            ManagerRecord::MemoryRaised { task, attempt, host, .. } => {
+                self.host_counts.entry(host).or_default().failed_attempts += 1;
+                self.wasted_attempt_count += 1;
+                self.accounted_attempts.insert(attempt);
+                self.task_mut(task).attempt_count += 1;
+            }
             ManagerRecord::TaskFinished { outcome, summary } => {
                 if let (TaskLifecycle::Completed, Some(host)) = (outcome.state, outcome.host) {
                     self.host_counts.entry(host).or_default().completed += 1;

@@ -166,13 +166,14 @@ impl Manager {
             task,
             worker,
             phase,
+            limits: self.jobs.limits(task, Some(attempt)),
             started_at,
             slot_free_at: None,
             uncounted_time: Duration::ZERO,
             has_exited,
             is_sending_result: false,
         };
-        self.workers.adopt(attempt, assignment, &self.jobs[task.job].spec.request);
+        self.workers.adopt(attempt, assignment, &self.jobs);
         // The code that sends this message fills in the real `received_bytes`.
         self.effects.push(ManagerEffect::Send { worker, message: ToAgent::Adopt { attempt, task, received_bytes: 0 } });
         if !should_keep {

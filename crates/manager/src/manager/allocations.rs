@@ -4,8 +4,7 @@
 
 use std::time::Duration;
 
-use titan_proto::id::JobId;
-use titan_proto::message::JobPayload;
+use titan_proto::id::TaskId;
 
 use super::Manager;
 use crate::effect::ManagerEffect;
@@ -33,7 +32,7 @@ impl Manager {
 
     /// Returns true if a worker with this capacity could run any queued task.
     pub fn has_tasks_for(&self, capacity: &WorkerCapacity) -> bool {
-        self.queue.heads().any(|task| capacity.satisfies(&self.jobs[task.job].spec.request))
+        self.queue.heads().any(|task| capacity.satisfies(&self.jobs.request(task)))
     }
 
     /// Returns the number of queued tasks that are waiting for capacity, and the number of additional workers that are
@@ -58,7 +57,7 @@ impl Manager {
         else {
             return false;
         };
-        !self.queue.is_empty() && self.queue.heads().all(|task| !self.has_time_for_task(task.job, worker))
+        !self.queue.is_empty() && self.queue.heads().all(|task| !self.has_time_for_task(task, worker))
     }
 
     /// Returns true if a worker has no attempts.
@@ -66,24 +65,20 @@ impl Manager {
         self.workers.get(worker).is_some_and(|worker| worker.attempts.is_empty())
     }
 
-    /// Returns true if a worker's allocation has enough time left for one task of a job.
-    pub(super) fn has_time_for_task(&self, job: JobId, worker: &Worker) -> bool {
-        self.has_time_for_tasks(1, job, worker)
+    /// Returns true if a worker's allocation has enough time left for a task.
+    pub(super) fn has_time_for_task(&self, task: TaskId, worker: &Worker) -> bool {
+        self.has_time_for_tasks(1, task, worker)
     }
 
-    /// Returns true if a worker's allocation has enough time left to run `task_count` tasks of a job sequentially.
+    /// Returns true if a worker's allocation has enough time left to run `task_count` tasks like `task` sequentially.
     ///
-    /// A task is assumed to run until the job's timeout. If the job has no timeout, the estimate is based on the
-    /// durations of its completed tasks.
-    pub(super) fn has_time_for_tasks(&self, task_count: u32, job: JobId, worker: &Worker) -> bool {
+    /// A task is assumed to run until its timeout. If it has none, the estimate is based on the durations of the
+    /// job's completed tasks.
+    pub(super) fn has_time_for_tasks(&self, task_count: u32, task: TaskId, worker: &Worker) -> bool {
         let time_left_at_join = worker.capacity.allocation.as_ref().and_then(|allocation| allocation.remaining_time);
         let Some((expires_at, time_left_at_join)) = worker.expires_at.zip(time_left_at_join) else { return true };
-        let job = &self.jobs[job];
-        let task_timeout_ms = match &job.spec.work {
-            JobPayload::Command(command) => command.timeout_ms,
-            JobPayload::Kernel { timeout_ms, .. } => *timeout_ms,
-        };
-        let (task_duration, has_timeout) = match task_timeout_ms {
+        let job = &self.jobs[task.job];
+        let (task_duration, has_timeout) = match self.jobs.timeout_ms(task) {
             // A timeout of 0 means that there is none. Assume the longest run time that is still normal for the job.
             0 => (job.durations.straggler_threshold().unwrap_or_default(), false),
             task_timeout_ms => (Duration::from_millis(task_timeout_ms), true),

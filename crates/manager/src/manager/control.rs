@@ -83,6 +83,7 @@ impl Manager {
         }
         let task_count = values.len() as u32;
         self.controls.remove_pending_addition(request);
+        self.jobs.read_added_rows(first_task.job, &values);
         self.effects.push(ManagerEffect::Record(ManagerRecord::ValuesAppended { request, first_task, values }));
         self.grow_job(first_task.job, task_count);
     }

@@ -38,8 +38,7 @@ impl Eligibility for Manager {
 
     fn may_queue(&self, task: TaskId, worker: &Worker, depth: u32) -> bool {
         // A queued attempt starts only after those ahead of it, so the allocation must last for all of them.
-        self.host_health.may_queue(task.job, worker, self.cluster())
-            && self.has_time_for_tasks(depth + 1, task.job, worker)
+        self.host_health.may_queue(task.job, worker, self.cluster()) && self.has_time_for_tasks(depth + 1, task, worker)
     }
 }
 
@@ -64,7 +63,7 @@ impl Manager {
                 && !must_be_separated
                 && !self.waits_for_preferred_host(task, worker)
                 && self.cluster().can_run(task, worker)
-                && self.has_time_for_task(task.job, worker)
+                && self.has_time_for_task(task, worker)
                 && accepts_host(worker.host)
         }
     }

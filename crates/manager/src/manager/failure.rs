@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use titan_proto::failure::FailureReason;
+use titan_proto::failure::{FailureKind, FailureReason};
 use titan_proto::id::{AttemptId, TaskId};
 use titan_proto::message::FailureCause;
 
@@ -14,6 +14,7 @@ use super::Manager;
 use super::services::DATA_LOST_REASON;
 use crate::effect::{ManagerEffect, ManagerRecord, ManagerReport};
 use crate::event::HostId;
+use crate::row_limits::MemoryRaise;
 use crate::saved_state::{AttemptInfo, SavedState};
 use crate::state::retries::retry_delay;
 use crate::worker::AttemptPhase;
@@ -28,6 +29,11 @@ impl Manager {
         has_result: bool,
     ) {
         let AttemptInfo { task, attempt, host, .. } = attempt_info;
+        if let Some(memory_bytes) = self.jobs.next_memory_bytes(task, attempt)
+            && FailureReason::decode(reason).kind() == FailureKind::MemoryLimitExceeded
+        {
+            return self.rerun_with_memory(attempt_info, reason, memory_bytes);
+        }
         let is_task_fault = match cause {
             // A failed speculative attempt does not count against the task, because the first attempt is still running.
             FailureCause::Task | FailureCause::InputsChanged => !self.is_speculative(task, attempt),
@@ -78,6 +84,25 @@ impl Manager {
         if matches!(cause, FailureCause::HostDegraded | FailureCause::Setup) && !is_repeated_setup_failure {
             self.record_host_fault(host, reason);
         }
+    }
+
+    /// Gives a task more memory, after an attempt was killed for exceeding its limit. The user has planned for this, so
+    /// it counts against neither the task nor the host.
+    fn rerun_with_memory(&mut self, attempt_info: AttemptInfo, reason: &str, memory_bytes: u64) {
+        let AttemptInfo { task, attempt, host, .. } = attempt_info;
+        let raise = MemoryRaise { memory_bytes, last_old_attempt: self.workers.newest_attempt(self.config.epoch) };
+        self.jobs.remove_attempt(task, attempt);
+        self.jobs.raise_memory(task, raise);
+        let record = ManagerRecord::MemoryRaised { task, attempt, host, reason: FailureReason::decode(reason), raise };
+        let report = ManagerReport::MemoryRaised { task, host, reason: reason.to_owned(), memory_bytes };
+        self.effects.extend([
+            ManagerEffect::DiscardResult { attempt },
+            ManagerEffect::Record(record),
+            ManagerEffect::Report(report),
+        ]);
+        self.save_retry_state(task);
+        self.reschedule(task);
+        self.queue.request_schedulability_check();
     }
 
     /// Returns true if an attempt is a speculative duplicate: an earlier attempt of the same task is still running on a
@@ -195,18 +220,25 @@ impl Manager {
             && self.jobs.are_dependencies_satisfied(task)
     }
 
-    /// Queues a task, or delays it until its retry is due.
+    /// Queues a task, or delays it until its retry is due. Fails the task if its row has no valid limits.
     ///
     /// The queue groups interchangeable tasks into classes, and placement examines only the first task of each class. A
-    /// task with retry state or a preferred host is queued individually instead, because it may have to avoid hosts
-    /// that the other tasks can use.
+    /// task with retry state, raised memory or a preferred host is queued individually instead, because it may have to
+    /// avoid hosts that the other tasks can use.
     pub(super) fn enqueue_or_delay(&mut self, task: TaskId) {
-        if self.retries.try_delay(task) || self.queue.contains(task) {
+        if let Some(reason) = self.jobs.row_error(task).cloned() {
+            self.fail_task(task, reason, None);
+        } else if self.retries.try_delay(task) || self.queue.contains(task) {
             // The task is now delayed, or was already queued while its previous attempt was still live.
-        } else if self.jobs.is_pending(task) && !self.retries.contains(task) && self.locality.get(task).is_none() {
+        } else if self.jobs.is_pending(task)
+            && !self.retries.contains(task)
+            && !self.jobs.has_raised_memory(task)
+            && self.locality.get(task).is_none()
+        {
             // A lost host may return thousands of tasks. Add them to their class, so that placement examines only the
             // first one.
             self.queue.add(task);
+            self.jobs.request_row_check(task.job);
         } else {
             self.queue.requeue(task);
         }

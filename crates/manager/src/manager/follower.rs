@@ -47,6 +47,15 @@ impl Manager {
                 };
                 return self.effects.extend([ManagerEffect::Record(record), ManagerEffect::Report(report)]);
             }
+            ManagerRecord::MemoryRaised { task, host, reason, raise, .. } if self.is_known_and_pending(*task) => {
+                let report = ManagerReport::MemoryRaised {
+                    task: *task,
+                    host: *host,
+                    reason: reason.to_string(),
+                    memory_bytes: raise.memory_bytes,
+                };
+                return self.effects.extend([ManagerEffect::Record(record), ManagerEffect::Report(report)]);
+            }
             ManagerRecord::Saved(SavedState::Retries { task, state }) if self.is_known_and_pending(*task) => {
                 self.jobs[*task].attempt_count = state.finished_attempts;
                 self.jobs[*task].failures = state.failures;

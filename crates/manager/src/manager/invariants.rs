@@ -95,7 +95,7 @@ impl Manager {
         let host = worker.host;
         for attempt in worker.attempts.iter().filter(|attempt| !self.workers.attempt(**attempt).has_exited) {
             let task = self.workers.attempt(*attempt).task;
-            let request = &self.jobs[task.job].spec.request;
+            let request = &self.jobs.attempt_request(self.workers.attempt(*attempt));
             usage.add(request);
             requested_cores += request.cpus;
             assert!(

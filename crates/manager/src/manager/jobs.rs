@@ -14,7 +14,11 @@ use crate::event::JobSpec;
 use crate::state::jobs::{DependencyGate, DependencyStatus, DependentJob, FinishEvent, ManagedJob};
 
 impl Manager {
-    pub(super) fn on_submit(&mut self, spec: JobSpec) {
+    pub(super) fn on_submit(&mut self, mut spec: JobSpec) {
+        if self.config.is_follower {
+            // Only the leader decides which rows fail.
+            spec.row_limits = None;
+        }
         let task_count = spec.task_count;
         let is_closed = spec.is_closed;
         self.queue.add_job(&spec);
@@ -27,8 +31,8 @@ impl Manager {
         // Jobs with the same resource request share a queue class, of which only the first task is considered for
         // placement. This job needs its own class if its tasks can be blocked while the others are not. They may be
         // waiting for a service, for an allocation with enough time left, or for a host on which the job's setup
-        // succeeds.
-        if involves_service || self.hosts.has_on_demand() || !excluded_hosts.is_empty() {
+        // succeeds, or they may request more than the job does.
+        if involves_service || self.hosts.has_on_demand() || !excluded_hosts.is_empty() || self.jobs.rows_differ(job) {
             self.queue.assign_unique_class(job);
         }
         self.on_grow(job, task_count);
@@ -88,6 +92,7 @@ impl Manager {
             DependencyGate::Open
                 if may_be_finished_or_held
                     || self.jobs[job].spec.awaits_rows
+                    || self.jobs.has_row_errors(job, indexes.clone())
                     || self.jobs[job].per_task_dependencies().next().is_some() =>
             {
                 indexes.for_each(|index| self.reevaluate_task(TaskId { job, index }));

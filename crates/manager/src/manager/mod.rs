@@ -117,16 +117,22 @@ impl Manager {
         }
         self.dispatch(event);
         self.finish_adoption_if_done();
-        self.propagate_task_outcomes();
-        self.halt_if_triggered();
-        self.shut_down_unneeded_services();
-        self.advance_rolling_updates();
-        self.advance_drain();
-        self.evaluate_failing_hosts();
-        self.place_tasks();
-        // A quarantined host may be the best one for the tasks that remain.
-        while self.lift_quarantines() {
+        loop {
+            self.propagate_task_outcomes();
+            self.halt_if_triggered();
+            self.shut_down_unneeded_services();
+            self.advance_rolling_updates();
+            self.advance_drain();
+            self.evaluate_failing_hosts();
             self.place_tasks();
+            // A quarantined host may be the best one for the tasks that remain.
+            while self.lift_quarantines() {
+                self.place_tasks();
+            }
+            // Placement stops at a row that fits no worker.
+            if !self.skip_oversized_rows() {
+                break;
+            }
         }
         if is_tick {
             // Give slow tasks a second attempt only after placement, so that queued tasks get the free slots first.
@@ -157,6 +163,10 @@ impl Manager {
             ManagerEvent::RowsInvalid { job, reason } => self.on_rows_invalid(job, reason),
             ManagerEvent::HostStarting { host } => self.on_host_starting(host),
             ManagerEvent::HostOnDemand { host } => self.hosts.add_on_demand(host),
+            ManagerEvent::PoolMeasured { hosts, capacity } => {
+                self.hosts.set_expected_size(&hosts, &capacity);
+                self.queue.request_schedulability_check();
+            }
             ManagerEvent::HostRetired { host } => self.hosts.retire(host),
             ManagerEvent::ReleaseWorker { worker } => self.on_release_worker(worker),
             ManagerEvent::LaunchFailed { host } => self.on_launch_failed(host),

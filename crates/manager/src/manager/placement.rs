@@ -68,8 +68,8 @@ impl Manager {
     }
 
     pub(super) fn start_attempt(&mut self, task: TaskId, worker: WorkerId) {
-        let request = self.jobs.request(task);
-        let (attempt, needs_job_definition) = self.workers.assign(self.config.epoch, task, worker, &request, self.now);
+        let (attempt, needs_job_definition) =
+            self.workers.assign(self.config.epoch, task, worker, &self.jobs, self.now);
         self.admission.record_start(self.now);
         self.queue.remove(task);
         self.jobs.add_attempt(task, attempt);

@@ -50,6 +50,7 @@ impl Manager {
 
     pub(super) fn on_reopened(&mut self, task: TaskId) {
         if self.fencing.finish_reopening(task) {
+            self.jobs.reread_row(task);
             self.reevaluate_task(task);
         }
     }

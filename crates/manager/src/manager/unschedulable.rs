@@ -12,6 +12,8 @@ use crate::worker::Worker;
 
 /// Maximum number of hosts to list in an error message.
 const MAX_LISTED_HOSTS: usize = 8;
+/// Maximum number of a job's tasks that are queued individually to let later rows pass. Placement examines each one.
+const MAX_PASSED_ROWS: usize = 100;
 
 impl Manager {
     /// Fails the queued tasks that no host can run. Returns true if there were any.
@@ -21,8 +23,13 @@ impl Manager {
         if !self.queue.take_schedulability_check_request() || self.is_stopping() {
             return false;
         }
-        // Each head of the queue represents a class of tasks with the same requirements, which all fail together.
-        let unschedulable_tasks: Vec<TaskId> = self.queue.heads().filter(|&task| self.is_unschedulable(task)).collect();
+        let (next_rows, mut unschedulable_tasks): (Vec<TaskId>, Vec<TaskId>) =
+            self.queue.heads().partition(|task| self.is_next_row(*task));
+        for task in next_rows {
+            self.jobs.request_row_check(task.job);
+        }
+        // Each other head of the queue represents a class of tasks with the same requirements, which all fail together.
+        unschedulable_tasks.retain(|task| self.is_unschedulable(*task));
         for &representative in &unschedulable_tasks {
             let reason = self.unschedulable_reason(representative);
             for task in self.queue.take_class(representative) {
@@ -34,19 +41,55 @@ impl Manager {
         !unschedulable_tasks.is_empty()
     }
 
+    /// Returns true if a task heads the queue of a job whose rows differ.
+    fn is_next_row(&self, task: TaskId) -> bool {
+        self.jobs.rows_differ(task.job) && self.queue.first_fresh(task.job) == Some(task)
+    }
+
+    /// Keeps rows that fit no worker from blocking the rows behind them. Returns true if there were any.
+    ///
+    /// Such a row fails, unless a host that is not connected may fit it. It then waits in the queue individually.
+    pub(super) fn skip_oversized_rows(&mut self) -> bool {
+        let mut has_skipped = false;
+        while let Some(job) = self.jobs.pop_row_check() {
+            while let Some(task) = self.queue.first_fresh(job) {
+                if self.is_unschedulable(task) {
+                    self.queue.remove(task);
+                    self.fail_task(task, self.unschedulable_reason(task), None);
+                } else if self.should_let_later_rows_pass(task) {
+                    self.queue.remove(task);
+                    self.queue.requeue(task);
+                } else {
+                    break;
+                }
+                has_skipped = true;
+            }
+        }
+        has_skipped
+    }
+
+    fn should_let_later_rows_pass(&self, task: TaskId) -> bool {
+        !self.workers.values().any(|worker| self.cluster().can_run(task, worker))
+            && self.workers.values().any(|worker| self.cluster().can_run_job(task.job, worker))
+            && self.queue.heads().filter(|other| other.job == task.job).count() <= MAX_PASSED_ROWS
+    }
+
     /// Returns true if no connected worker can run a task, and no starting host might be able to.
     ///
     /// Returns false if there is no usable host at all, if the task only lacks memory per slot, or if an unreachable
     /// host may meet its requirements. In these cases the batch finishes for lack of workers instead, and can be
     /// resumed.
     pub(super) fn is_unschedulable(&self, task: TaskId) -> bool {
-        let request = &self.jobs[task.job].spec.request;
+        let request = &self.jobs.request(task);
         let has_exclusions = !self.exclusions(task).is_empty();
         self.usable_hosts().any(|host| !self.jobs.fails_all_setups(host))
-            && !self.workers.is_empty()
+            && (!self.workers.is_empty() || self.hosts.starting().any(|host| self.hosts.is_too_small(host, request)))
             && !self.workers.values().any(|worker| self.cluster().can_run(task, worker))
             && (has_exclusions || !self.workers.values().any(|worker| worker.capacity.satisfies(request)))
-            && self.hosts.starting().all(|host| self.cluster().is_excluded(task, host))
+            && self
+                .hosts
+                .starting()
+                .all(|host| self.cluster().is_excluded(task, host) || self.hosts.is_too_small(host, request))
             && (has_exclusions
                 || self.config.host_bound_jobs.contains(&task.job)
                 || self.unreachable_host_for(request).is_none())
@@ -59,10 +102,10 @@ impl Manager {
 
     /// Describes the request of the first queued task that no connected worker can satisfy.
     pub(super) fn describe_unmet_requirements(&self) -> Option<String> {
-        let mut requests = self.queue.heads().map(|task| &self.jobs[task.job].spec.request);
+        let mut requests = self.queue.heads().map(|task| self.jobs.request(task));
         let request =
             requests.find(|request| !self.workers.values().any(|worker| worker.capacity.satisfies(request)))?;
-        Some(self.describe_unsatisfiable_request(request))
+        Some(self.describe_unsatisfiable_request(&request))
     }
 
     /// Returns an unreachable host that is not known to lack anything that `request` needs.
@@ -94,7 +137,7 @@ impl Manager {
     /// Explains why a task is unschedulable: the reasons that its excluded hosts reported, or else the request that no
     /// host satisfies.
     pub(super) fn unschedulable_reason(&self, task: TaskId) -> String {
-        let request = &self.jobs[task.job].spec.request;
+        let request = &self.jobs.request(task);
         let exclusions = self.exclusions(task);
         if exclusions.is_empty() {
             let host_name = self

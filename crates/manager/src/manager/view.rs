@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use titan_proto::command::AttemptLimits;
 use titan_proto::id::{AttemptId, JobId, TaskId};
 use titan_proto::service::ServiceEndpoint;
 use titan_proto::time::Timestamp;
@@ -171,6 +172,11 @@ impl Manager {
             .then(|| format!("{added_count} added {subject} waiting until the map has read all of its own input"))
     }
 
+    /// Returns the limits of an assigned attempt, unless it has those of its job.
+    pub fn attempt_limits(&self, task: TaskId, attempt: AttemptId) -> Option<AttemptLimits> {
+        self.jobs.limits(task, Some(attempt))
+    }
+
     /// Returns the hosts on which processes outside the batch occupy GPUs that a queued task needs, each with a
     /// description of those processes.
     pub fn hosts_with_occupied_gpus(&self) -> Vec<(HostId, &str)> {
@@ -302,9 +308,7 @@ impl Manager {
                 _ => "either overloaded or low on memory (--load, --memfree)",
             };
             Some(format!("every host is {reason}").into())
-        } else if usable_workers()
-            .all(|worker| self.queue.heads().all(|task| !self.has_time_for_task(task.job, worker)))
-        {
+        } else if usable_workers().all(|worker| self.queue.heads().all(|task| !self.has_time_for_task(task, worker))) {
             Some(
                 "no host has enough time left in its allocation for another task (Titan estimates the time needed from \
                  the task's timeout or the duration of similar tasks)"

@@ -15,7 +15,7 @@ use std::collections::BTreeMap;
 
 use titan_proto::id::{AttemptId, TaskId};
 
-use super::{Decision, Eligibility, Planner};
+use super::{Decision, Eligibility, Planner, SchedulerView};
 use crate::event::{ResourceRequest, WorkerId};
 use crate::resources::ResourceUsage;
 use crate::state::queue::QueueEntry;
@@ -120,7 +120,9 @@ impl<E: Eligibility> Planner<'_, E> {
     }
 
     fn max_reservations(&self, entry: QueueEntry) -> usize {
-        self.view.queue.count_equal_tasks(entry, self.view.workers.len())
+        let SchedulerView { jobs, queue, workers, .. } = self.view;
+        let is_single_row = queue.head_of(entry).is_some_and(|task| jobs.rows_differ(task.job));
+        if is_single_row { 1 } else { queue.count_equal_tasks(entry, workers.len()) }
     }
 
     /// Returns the next step in protecting a waiting task from a later one that is about to use `contested_worker`.

@@ -11,7 +11,7 @@ use titan_proto::time::Timestamp;
 
 use super::workers::WorkerTable;
 use crate::effect::ManagerReport;
-use crate::event::{HostId, WorkerCapacity, WorkerId};
+use crate::event::{HostId, ResourceRequest, WorkerCapacity, WorkerId};
 
 /// Time within which an agent that has exited is usually relaunched. A shorter absence is not reported.
 const RELAUNCH_GRACE_PERIOD: Duration = Duration::from_secs(10);
@@ -50,6 +50,8 @@ pub(crate) struct HostTable {
     absences: BTreeMap<HostId, HostAbsence>,
     /// Hosts that are allocated only when tasks are waiting.
     on_demand: BTreeSet<HostId>,
+    /// The cores and bytes of memory that on-demand hosts will have, as far as they are known.
+    expected_sizes: BTreeMap<HostId, (u32, u64)>,
     /// Hosts that are draining so that the batch can be handed over to another manager. Hosts that the user drains are
     /// tracked in [`crate::ControlState`].
     draining: BTreeSet<HostId>,
@@ -81,6 +83,17 @@ impl HostTable {
         self.set_state(host, HostAvailability::Starting);
         self.first_launches.insert(host, now);
         self.retired.remove(&host);
+    }
+
+    pub(crate) fn set_expected_size(&mut self, hosts: &[HostId], capacity: &WorkerCapacity) {
+        self.expected_sizes.extend(hosts.iter().map(|host| (*host, (capacity.usable_cores(), capacity.memory_bytes))));
+    }
+
+    /// Returns true if an on-demand host is expected to lack the cores or the memory for a request.
+    pub(crate) fn is_too_small(&self, host: HostId, request: &ResourceRequest) -> bool {
+        self.expected_sizes
+            .get(&host)
+            .is_some_and(|&(cores, memory_bytes)| request.cpus > cores || request.memory_bytes > memory_bytes)
     }
 
     pub(crate) fn retire(&mut self, host: HostId) {

@@ -14,6 +14,7 @@ use titan_manager::RerunPolicy;
 use titan_proto::command::THOUSANDTHS_PER_GPU;
 
 use super::job::{Checkpoint, CheckpointError, InputSpec, Job, ProjectSync, StdinSpec, Workdir};
+use super::limits::LimitError;
 use crate::glob::ExcludePattern;
 use crate::paths::{DeclaredInput, PathError};
 
@@ -84,6 +85,9 @@ pub enum JobOption {
     Exclude,
     SharedInputs,
     Venv,
+    Cpus,
+    Memory,
+    Timeout,
     Gpus,
     Checkpoint,
     CheckpointInterval,
@@ -103,6 +107,9 @@ impl JobOption {
             Self::Exclude => "exclude",
             Self::SharedInputs => "shared_inputs",
             Self::Venv => "venv",
+            Self::Cpus => "cpus",
+            Self::Memory => "memory",
+            Self::Timeout => "timeout",
             Self::Gpus => "gpus",
             Self::Checkpoint => "checkpoint",
             Self::CheckpointInterval => "checkpoint_interval",
@@ -131,6 +138,10 @@ pub enum JobErrorKind {
     Path(PathError),
     #[error(transparent)]
     Checkpoint(CheckpointError),
+    #[error("the value is needed before the task starts, so it cannot use the slot number or a service")]
+    AgentPlaceholderInLimit,
+    #[error(transparent)]
+    Limit(Box<LimitError>),
 }
 
 impl JobBuilder {
@@ -190,6 +201,15 @@ impl JobBuilder {
             command_only_options.into_iter().flatten().for_each(|option| reject(option, JobErrorKind::NotForKernels));
         }
 
+        if let Err(error) = job.resolve_constant_limits() {
+            reject(error.option, JobErrorKind::Limit(Box::new(error)));
+        }
+        for (option, template) in job.limits.templates() {
+            if template.uses_slot() || template.service_names().next().is_some() {
+                reject(option, JobErrorKind::AgentPlaceholderInLimit);
+            }
+        }
+
         if front_end == FrontEnd::CommandLine {
             validate_paths(&job, &mut reject);
         }
@@ -226,11 +246,18 @@ fn validate_paths(job: &Job, reject: &mut dyn FnMut(JobOption, JobErrorKind)) {
     }
 }
 
-/// Returns `true` if the job's command or any of its paths has a placeholder for a task's values, such as `{}`.
+/// Returns `true` if the job's command, paths or limits have a placeholder for a task's values, such as `{}`.
 fn has_value_placeholders(job: &Job) -> bool {
     let paths = job.inputs.iter().filter_map(InputSpec::path).chain(&job.outputs);
     let checkpoint = job.checkpoint.iter().map(|checkpoint| &checkpoint.path);
-    job.run.templates().iter().chain(paths).chain(checkpoint).any(|template| template.value_placeholder_count() > 0)
+    let limits = job.limits.templates().map(|(_, template)| template);
+    job.run
+        .templates()
+        .iter()
+        .chain(paths)
+        .chain(checkpoint)
+        .chain(limits)
+        .any(|template| template.value_placeholder_count() > 0)
 }
 
 /// The GPU request of a task: a fraction of one device, or a whole number of devices.

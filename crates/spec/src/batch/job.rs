@@ -20,6 +20,7 @@ use titan_proto::id::JobId;
 use super::array::TaskArray;
 use super::deferred::DeferredArray;
 use super::file_query::FileQuery;
+use super::limits::LimitTemplates;
 use super::lists::ValueLists;
 use super::service::ServiceSettings;
 use crate::paths::{DeclaredInput, FileVersion, printable_path};
@@ -72,6 +73,9 @@ pub struct Job {
     pub discards_output: bool,
     /// Cores, memory, resources and labels that a task needs.
     pub request: ResourceRequest,
+    /// The cores, memory sizes and timeout, where they are not the same for all attempts. Since batch format 6.
+    #[serde(skip_serializing_if = "LimitTemplates::is_empty")]
+    pub limits: LimitTemplates,
     /// Number of retries for a failed task. `None` falls back to the batch's or the cluster's setting.
     pub retries: Option<u32>,
     /// Delay before a retry.

@@ -6,6 +6,7 @@
 //! # Layout
 //! - [`job`]: a job's command, files and resource request.
 //! - [`builder`]: job defaults and validation.
+//! - [`limits`]: cores, memory and timeouts that depend on a task's row.
 //! - [`service`]: settings of long-running services.
 //! - [`update`]: updates to the services of a running batch.
 //! - [`mod@array`]: values that are computed from a task's index.
@@ -24,6 +25,7 @@ pub mod file_query;
 pub mod host_request;
 pub mod job;
 pub mod join;
+pub mod limits;
 pub mod lists;
 pub mod output;
 pub mod packing;
@@ -45,6 +47,7 @@ pub use array::{AxisValues, InterpolatedRange, TaskArray};
 pub use builder::{FrontEnd, GpuAmount, JobBuilder};
 pub use host_request::{ClusterFileOrigin, StoredHostRequest};
 pub use job::{Checkpoint, InputSpec, Job, JobValues, ProjectSync, RunSpec, StdinSpec, Workdir};
+pub use limits::LimitTemplates;
 pub use lists::{ListSource, ListSourceKind, ValueLists};
 pub use output::{OutputSettings, ProgressMode};
 pub use service::ServiceSettings;

@@ -59,7 +59,8 @@ impl Job {
             return Err(PackError::RepeatInScript);
         }
         let templates = self.run.templates();
-        if templates.iter().any(Template::has_positional_placeholder) {
+        let limits = self.limits.templates().map(|(_, template)| template);
+        if templates.iter().chain(limits).any(Template::has_positional_placeholder) {
             return Err(PackError::PositionalPlaceholder);
         }
         let repeats_surrounding_text = mode == PackMode::Repeat && matches!(self.run, RunSpec::Command(_));

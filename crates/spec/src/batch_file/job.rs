@@ -3,10 +3,10 @@
 use std::cell::OnceCell;
 use std::ops::Range;
 
-use titan_config::ValueError;
 use titan_config::templates::Template;
 use titan_config::toml_file::anchor::Anchor;
 use titan_config::toml_file::{ErrorCollector, SectionReader, SectionSchema};
+use titan_config::{Diagnostic, ValueError};
 use titan_manager::{JobDependency, RerunPolicy};
 use toml::Spanned;
 use toml::de::DeValue;
@@ -21,7 +21,7 @@ use crate::batch::builder::{JobError, JobErrorKind, JobOption};
 use crate::batch::deferred::DeferredArray;
 use crate::batch::file_query::FileQueryKind;
 use crate::batch::job::EnvVar;
-use crate::batch::{FrontEnd, JobBuilder, JobValues, StdinSpec, TaskArray, Workdir};
+use crate::batch::{FrontEnd, JobBuilder, JobValues, LimitTemplates, StdinSpec, TaskArray, Workdir};
 use crate::paths::path_from_bytes;
 
 const JOB_SCHEMA: SectionSchema = SectionSchema {
@@ -169,6 +169,11 @@ pub(super) fn read<'t>(
         (stdin, _) => stdin.map_or(StdinSpec::Null, StdinSpec::File),
     };
     job.env = reader.read_env(&settings);
+    if job.is_command() {
+        job.limits = reader.read_limits(&settings, &mut spans);
+    } else {
+        reader.require_fixed_limits(&settings, "a kernel job");
+    }
     let declared_count = reader.dependencies.len();
     for producer in definition.producers() {
         reader.require_entire_job(producer, spans.value_span("array"));
@@ -256,6 +261,9 @@ impl JobReader<'_, '_, '_> {
                     // Leave the job valid, so that its files are still checked.
                     continue;
                 }
+                JobErrorKind::Limit(error) => {
+                    self.report(spans.value_span(key), error.to_string(), error.hint().unwrap_or_default());
+                }
                 _ => self.report(span, kind.to_string(), ""),
             }
             is_valid = false;
@@ -311,6 +319,27 @@ impl JobReader<'_, '_, '_> {
             Some(EnvVar { name: name.clone().into_bytes(), value: self.parse_template(text, span.clone())? })
         };
         settings.env.iter().filter_map(parse_variable).collect()
+    }
+
+    /// Parses the limits that have placeholders or are lists, and adds the spans of those from `[defaults]`.
+    fn read_limits(&mut self, settings: &InheritableSettings, spans: &mut JobSpans) -> LimitTemplates {
+        let mut parse = |key: &'static str| -> Vec<Template> {
+            let Some(texts) = settings.limits.get(key) else { return Vec::new() };
+            // A missing column is reported at the job that lacks it.
+            let span = spans.value_span(key);
+            spans.value_spans.extend([(key, texts.span())]);
+            texts.get_ref().iter().filter_map(|text| self.parse_template(text, span.clone())).collect()
+        };
+        LimitTemplates { cpus: parse("cpus").pop(), memory: parse("memory"), timeout: parse("timeout").pop() }
+    }
+
+    /// Rejects limits that have placeholders or are lists. Those from `[defaults]` are ignored.
+    pub(super) fn require_fixed_limits(&mut self, settings: &InheritableSettings, subject: &str) {
+        for (key, texts) in &settings.limits {
+            if self.section.has_key(key) {
+                self.report(texts.span(), format!("{subject} needs one fixed value for '{key}'"), "");
+            }
+        }
     }
 
     pub(super) fn read_workdir(&mut self, settings: &InheritableSettings) -> Option<Workdir> {

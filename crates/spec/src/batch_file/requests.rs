@@ -1,16 +1,36 @@
-//! Detects resource requests that no host can satisfy, before any host is contacted.
+//! Detects resource requests that are invalid or that no host can satisfy, before any host is contacted.
 //!
 //! Host properties that are not known yet are assumed to be sufficient.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
 
+use titan_config::Diagnostic;
 use titan_config::toml_file::ErrorCollector;
 use titan_config::units::human_size;
 use titan_manager::{ResourceRequest, WorkerCapacity};
 
-use super::JobEntry;
+use super::{JobEntry, MAX_TASKS_WITHOUT_CONFIRMATION};
 use crate::hosts::StaticHostInfo;
+
+/// Reports the first row whose limits are invalid. A row that is not checked here fails when the batch runs.
+pub(super) fn check_rows(entry: &JobEntry, errors: &mut ErrorCollector) {
+    let JobEntry { job, spans, .. } = entry;
+    let is_known = |(_, template)| job.values.can_expand(template);
+    if !job.limits.has_placeholders()
+        || !job.limits.templates().all(is_known)
+        || entry.array().count() > MAX_TASKS_WITHOUT_CONFIRMATION
+    {
+        return;
+    }
+    for index in 0..entry.array().count() as u32 {
+        let (values, task_number) = entry.task_values_and_number(index);
+        if let Err(error) = job.row_limits(&values, task_number) {
+            let message = format!("job '{}': {error}", job.name);
+            return errors.add(spans.value_span(error.option.key()), message, error.hint().unwrap_or_default());
+        }
+    }
+}
 
 /// Reports an error if no host can satisfy the job's request.
 ///

@@ -82,3 +82,43 @@ fn chain_of_jobs_does_not_nest_an_axis() {
     let entries = parse_jobs(&jobs.iter().map(String::as_str).collect::<Vec<_>>()).unwrap().entries;
     assert_eq!(entries[41].job.values, entries[2].job.values);
 }
+
+#[test]
+fn limits_follow_the_row_and_override_defaults() {
+    let file = parse_jobs(&[
+        "name = 'a' | shell = 'x' | array = { k = [1, 4] } | cpus = '{k}' | timeout = '{#}s'",
+        "name = 'b' | shell = 'x' | memory = '1GiB' | [defaults] | cpus = 9 | memory = ['{k}GiB', '{n}GiB']",
+    ])
+    .unwrap();
+    let limits = |job: usize, index| {
+        let (values, number) = file.entries[job].task_values_and_number(index);
+        let limits = file.entries[job].job.row_limits(&values, number).unwrap();
+        (limits.cpus, limits.memory_sizes_bytes, limits.timeout_ms)
+    };
+    assert_eq!(limits(0, 0), (1, vec![1 << 30, 3 << 30], 1_000));
+    assert_eq!(limits(0, 1), (4, vec![4 << 30], 2_000));
+    assert_eq!(limits(1, 0), (9, vec![1 << 30], 0));
+    assert_eq!(file.entries[0].job.request.cpus, 0, "the default is no lower bound");
+    assert!(file.entries[1].job.limits.is_empty());
+}
+
+#[test]
+fn invalid_limits_are_rejected() {
+    for (keys, message) in [
+        (
+            "array = { s = ['x'], k = ['1G', ''] } | memory = '{k}'",
+            "invalid memory '' in row 2 (x): the value is empty",
+        ),
+        ("array = { k = [1, 0] } | cpus = '{k}'", "invalid cpus '0' in row 2"),
+        ("array = { k = ['soon'] } | timeout = '{k}'", "invalid timeout 'soon' in row 1"),
+        ("memory = '{k}'", "'{k}' is not an axis"),
+        ("memory = []", "one or more sizes"),
+        ("memory = ['2G', '1G']", "the sizes must increase"),
+        ("memory = [0, '1G']", "the size is zero"),
+        ("[[service]] | name = 's' | shell = 'x' | memory = ['1G', '2G']", "a service needs one fixed value"),
+        ("[[job]] | name = 'k' | kernel = 'mandelbrot' | cpus = '{#}'", "a kernel job needs one fixed value"),
+    ] {
+        let error = parse_jobs(&[&format!("name = 'a' | shell = 'x' | {keys}")]).unwrap_err();
+        assert!(error.contains(message), "{error}");
+    }
+}

@@ -156,6 +156,7 @@ pub(super) fn read<'t>(
     let env = reader.read_env(&settings);
     let workdir = reader.read_workdir(&settings);
     reader.check_setup(&settings);
+    reader.require_fixed_limits(&settings, "a service");
     let (readiness_probe, ready_timeout) = reader.read_readiness(&ports);
     let liveness = reader.read_liveness(&ports);
     let dependencies;

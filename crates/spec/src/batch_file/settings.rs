@@ -53,8 +53,8 @@ const DEFAULTS_SCHEMA: SectionSchema = SectionSchema {
 
 /// The settings that a job can inherit from `[defaults]`.
 ///
-/// `env`, `workdir` and `checkpoint` are stored unparsed, because their placeholders refer to array axes, which differ
-/// from job to job.
+/// `env`, `workdir`, `checkpoint` and `limits` are stored unparsed, because their placeholders refer to array axes,
+/// which differ from job to job.
 #[derive(Debug, Default, Clone)]
 pub(super) struct InheritableSettings {
     /// The settings that contain no placeholders, already parsed.
@@ -62,6 +62,8 @@ pub(super) struct InheritableSettings {
     pub(super) env: BTreeMap<String, String>,
     pub(super) workdir: Option<String>,
     pub(super) checkpoint: Option<String>,
+    /// The values of `cpus`, `memory` and `timeout` that have placeholders or are lists, by key.
+    pub(super) limits: BTreeMap<&'static str, Spanned<Vec<String>>>,
     pub(super) allows_plus: bool,
 }
 
@@ -80,15 +82,22 @@ impl InheritableSettings {
 
         let job = &mut self.builder.job;
         set_if_some(&mut job.accumulates, section.boolean("accumulate"));
-        set_if_some(&mut job.request.cpus, section.integer("cpus", 1..=MAX_CPUS));
-        set_if_some(&mut job.request.memory_bytes, section.memory("memory"));
+        let limits = &mut self.limits;
+        set_if_some(
+            &mut job.request.cpus,
+            read_limit(section, "cpus", limits, |section, key| section.integer(key, 1..=MAX_CPUS)),
+        );
+        set_if_some(&mut job.request.memory_bytes, read_limit(section, "memory", limits, SectionReader::memory));
         set_if_some(&mut job.request.resources, section.resource_counts("resources", 1..=1_000_000));
         set_if_some(
             &mut job.request.constraints,
             section.parse_with("where", parse_where).map(|constraints| constraints.0),
         );
         set_if_some(&mut job.interpreter, section.parse_with("interpreter", Interpreter::parse));
-        set_if_some(&mut job.timeout, section.timeout("timeout"));
+        set_if_some(
+            &mut job.timeout,
+            read_limit(section, "timeout", limits, |section, key| section.timeout(key).map(Some)),
+        );
         set_if_some(&mut job.retries, section.integer("retries", 0..=1_000_000));
         set_if_some(&mut job.retry_wait, section.duration("retry_wait"));
         set_if_some(&mut job.priority, read_priority(section));
@@ -113,6 +122,29 @@ impl InheritableSettings {
         );
         self
     }
+}
+
+/// Reads a limit with `read_fixed`, unless it has placeholders or is a list of sizes. It is then stored in `unparsed`,
+/// and the result is the value for no limit, which replaces an inherited one.
+fn read_limit<'t, 'p, T: Default>(
+    section: &mut SectionReader<'t, 'p>,
+    key: &'static str,
+    unparsed: &mut BTreeMap<&'static str, Spanned<Vec<String>>>,
+    read_fixed: impl Fn(&mut SectionReader<'t, 'p>, &str) -> Option<T>,
+) -> Option<T> {
+    let value = section.value(key)?;
+    unparsed.remove(key);
+    let texts = match value.get_ref() {
+        DeValue::String(text) if text.contains('{') => Some(vec![text.to_string()]),
+        DeValue::Array(sizes) if key == "memory" => sizes.iter().map(|size| scalar_text(size.get_ref())).collect(),
+        _ => return read_fixed(section, key),
+    };
+    let Some(texts) = texts.filter(|texts| !texts.is_empty()) else {
+        section.reject_value(key, "the list must have one or more sizes", "for example: [\"4GiB\", \"16GiB\"]");
+        return None;
+    };
+    unparsed.insert(key, Spanned::new(value.span(), texts));
+    Some(T::default())
 }
 
 /// Overwrites `setting` with `value`, unless `value` is `None`.

@@ -45,6 +45,7 @@ pub(super) fn validate_and_sort(
         // The remaining checks would be unreliable for a job that was only partly read.
         if entry.is_valid {
             check_task_and_output_counts(entry, context.allows_large_jobs, errors);
+            requests::check_rows(entry, errors);
             if is_new_batch && (has_remote_hosts || uses_scratch_dir(entry)) {
                 check_program_is_input(entry, base_dir, errors);
             }

@@ -171,6 +171,10 @@ impl BatchHistory {
                 let reason = self.tasks.intern_reason(&reason);
                 self.attempts.fail(task, attempt, host, at_ms).set_failure(reason, is_task_fault);
             }
+            ManagerRecord::MemoryRaised { task, attempt, host, reason, .. } => {
+                let reason = self.tasks.intern_reason(&reason);
+                self.attempts.fail(task, attempt, host, at_ms).set_failure(reason, /* is_task_fault */ true);
+            }
             ManagerRecord::ResultAccepted(result) => {
                 self.files.withdraw_outputs(result.task);
                 self.attempts.accept(&result, at_ms);

@@ -13,7 +13,8 @@ use titan_spec::batch::command_line::command_line;
 use titan_spec::batch::{Batch, Job, JobValues, TaskArray};
 
 use crate::commands::dry_run::{
-    MAX_INSPECTED_TASKS, describe_rerun_policy, print_hosts, print_input_summary, print_shared_inputs, print_task,
+    MAX_INSPECTED_TASKS, describe_rerun_policy, print_hosts, print_input_summary, print_limits, print_shared_inputs,
+    print_task,
 };
 use crate::exit::{self, CliError};
 use crate::stdio::{print, print_stderr};
@@ -101,6 +102,7 @@ fn print_command_task(batch: &Batch, job: &Job, array: &TaskArray, index: u32) -
     let files = task_files(job, &values, sequence_number, /* runs_in_scratch */ true).unwrap_or_default();
     print_task(&command_line(job, &values, sequence_number), &files)?;
     let task_number = u64::from(index) + 1;
+    print_limits(&format!("    task {task_number}"), job, &values, sequence_number);
     if task_number <= MAX_INSPECTED_TASKS {
         print_input_summary(
             &format!("    task {task_number}"),

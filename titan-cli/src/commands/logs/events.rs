@@ -177,7 +177,8 @@ impl EventDecoder<'_> {
                         .to_owned();
                 Some(new_task_event(task, "TAKEN_BACK", Some(host), None, description))
             }
-            ManagerRecord::AttemptFailed { task, host, reason, .. } => {
+            ManagerRecord::AttemptFailed { task, host, reason, .. }
+            | ManagerRecord::MemoryRaised { task, host, reason, .. } => {
                 let description = format!("attempt failed: {}", printable(reason));
                 Some(new_task_event(*task, "ATTEMPT_FAILED", Some(*host), Some(&**reason), description))
             }

@@ -7,9 +7,9 @@ use std::time::Duration;
 use clap::Args;
 use clap::builder::NonEmptyStringValueParser;
 use titan_config::templates::shell::Interpreter;
-use titan_config::units::{parse_duration, parse_memory, parse_size, parse_timeout};
+use titan_config::units::{parse_duration, parse_size};
 use titan_manager::{HaltPolicy, LoadLimit};
-use titan_spec::batch::builder::{GpuAmount, MAX_CPUS};
+use titan_spec::batch::builder::GpuAmount;
 use titan_spec::batch::packing::PackMode;
 use titan_spec::option_parsers::{
     LabelConstraints, parse_checkpoint_interval, parse_halt, parse_load, parse_resource, parse_where,
@@ -271,9 +271,9 @@ pub(crate) struct ProcessOptions {
     /// Local file to use as each task's stdin (- for Titan's stdin) [default: /dev/null]
     #[arg(long, value_name = "FILE")]
     pub(crate) stdin: Option<OsString>,
-    /// Kill a task that runs longer than TIME, such as 30s or 2h
-    #[arg(long, value_name = "TIME", value_parser = parse_timeout, allow_hyphen_values = true)]
-    pub(crate) timeout: Option<Duration>,
+    /// Kill a task that runs longer than TIME, such as 30s or 2h; may have placeholders
+    #[arg(long, value_name = "TIME", allow_hyphen_values = true)]
+    pub(crate) timeout: Option<String>,
     /// Grace period between SIGTERM and SIGKILL when a task is stopped
     #[arg(long, value_name = "TIME", value_parser = parse_duration, default_value = "5s", allow_hyphen_values = true)]
     pub(crate) kill_after: Duration,
@@ -297,12 +297,13 @@ pub(crate) struct ProcessOptions {
     /// Start no new tasks on a host with less than SIZE of free memory
     #[arg(long, value_name = "SIZE", value_parser = parse_size, allow_hyphen_values = true)]
     pub(crate) memfree: Option<u64>,
-    /// Number of CPU cores to reserve per task; the task is pinned to them
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=i64::from(MAX_CPUS)), allow_negative_numbers = true)]
-    pub(crate) cpus: Option<u32>,
-    /// Memory to reserve per task; a task that exceeds it is killed
-    #[arg(long, value_name = "SIZE", value_parser = parse_memory, allow_hyphen_values = true)]
-    pub(crate) memory: Option<u64>,
+    /// Number of CPU cores to reserve per task, which is pinned to them; may have placeholders
+    #[arg(long, value_name = "N", allow_negative_numbers = true)]
+    pub(crate) cpus: Option<String>,
+    /// Memory to reserve per task; a task that exceeds it is killed, or reruns with the next size of a list such as
+    /// 4G,16G; may have placeholders
+    #[arg(long, value_name = "SIZE", allow_hyphen_values = true)]
+    pub(crate) memory: Option<String>,
     /// Number of free GPUs to reserve per task; a fraction such as 0.5 lets several tasks share one
     #[arg(long, value_name = "N", allow_negative_numbers = true)]
     pub(crate) gpus: Option<GpuAmount>,

@@ -13,7 +13,8 @@ use titan_spec::batch::command_line::command_line;
 use titan_spec::batch::{Batch, Job, JobValues};
 
 use crate::commands::dry_run::{
-    MAX_INSPECTED_TASKS, describe_rerun_policy, print_hosts, print_input_summary, print_shared_inputs, print_task,
+    MAX_INSPECTED_TASKS, describe_rerun_policy, print_hosts, print_input_summary, print_limits, print_shared_inputs,
+    print_task,
 };
 use crate::exit::{self, CliError};
 use crate::stdio::print_stderr;
@@ -64,5 +65,6 @@ fn show_task(job: &Job, values: &[Vec<u8>], task_number: u64) -> Result<(), CliE
             print_stderr(&format!("{label}: {error}"));
         }
     }
+    print_limits(&label, job, values, task_number);
     Ok(())
 }

@@ -7,15 +7,15 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
 use rustix::fs::FileType;
-use titan_config::Error;
 use titan_config::templates::parser::{PlaceholderError, TemplateParser};
 use titan_config::templates::shell::quote_for_message;
 use titan_config::templates::{ShellTemplate, Template};
 use titan_config::text::printable;
+use titan_config::{Diagnostic, Error};
 use titan_manager::ResourceRequest;
 use titan_spec::batch::builder::{JobError, JobErrorKind, JobOption};
 use titan_spec::batch::job::EnvVar;
-use titan_spec::batch::{Batch, FrontEnd, InputSpec, Job, JobBuilder, RunSpec, StdinSpec, Workdir};
+use titan_spec::batch::{Batch, FrontEnd, InputSpec, Job, JobBuilder, LimitTemplates, RunSpec, StdinSpec, Workdir};
 use titan_spec::glob::ExcludePattern;
 use titan_spec::paths::DeclaredInput;
 
@@ -48,6 +48,7 @@ pub(crate) fn build(
         let is_glob = titan_proto::files::has_glob(text.as_bytes()) && !batch.working_dir.join(text).exists();
         DeclaredInput::new_shared(text.as_bytes(), is_glob).map_err(|error| usage_error("--base", &error))
     });
+    let parse_limit = |text: &str| parse_template(text.as_ref(), parser);
     let job = Job {
         name: "map".to_owned(),
         run: match &values.script {
@@ -65,12 +66,20 @@ pub(crate) fn build(
         outputs: files.outputs.iter().chain(&files.trc).map(to_template).collect::<Result<_, _>>()?,
         env,
         setup: process.setup.as_ref().map(|setup| setup.as_bytes().to_vec()),
-        timeout: process.timeout,
+        limits: LimitTemplates {
+            cpus: process.cpus.as_deref().map(parse_limit).transpose()?,
+            memory: process
+                .memory
+                .as_deref()
+                .into_iter()
+                .flat_map(split_sizes)
+                .map(parse_limit)
+                .collect::<Result<_, _>>()?,
+            timeout: process.timeout.as_deref().map(parse_limit).transpose()?,
+        },
         nice: process.nice.unwrap_or(0),
         discards_output: printing.no_output && printing.results.is_none(),
         request: ResourceRequest {
-            cpus: process.cpus.unwrap_or(0),
-            memory_bytes: process.memory.unwrap_or(0),
             resources: process.resources.iter().cloned().collect(),
             constraints: process.label_constraints.iter().flat_map(|labels| labels.0.clone()).collect(),
             ..ResourceRequest::default()
@@ -99,6 +108,15 @@ pub(crate) fn build(
     Ok(job)
 }
 
+/// Splits the value of `--memory` at the commas outside of placeholders.
+fn split_sizes(text: &str) -> impl Iterator<Item = &str> {
+    let mut depth = 0;
+    text.split(move |character| {
+        depth += i32::from(character == '{') - i32::from(character == '}');
+        character == ',' && depth == 0
+    })
+}
+
 /// Converts a job validation error to a usage error that names the offending flag.
 fn convert_job_error(JobError { option, kind }: &JobError, MapArgs { files, process, .. }: &MapArgs) -> CliError {
     let derived_flag = format!("--{}", option.key().replace('_', "-"));
@@ -125,6 +143,7 @@ fn convert_job_error(JobError { option, kind }: &JobError, MapArgs { files, proc
             "use {#} for the chunk number, or /dev/stdin as a file name; to pass {} literally, add -I @@",
         ),
         JobErrorKind::NoScript => (format!("{flag}: {kind}"), "pass the command as a script: -s 'SCRIPT'"),
+        JobErrorKind::Limit(error) => return Error { remedy: error.hint(), ..usage_error(flag, kind).into() }.into(),
         _ => return usage_error(flag, kind),
     };
     CliError::with_hint(exit::USAGE, message, hint)

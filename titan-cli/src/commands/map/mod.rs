@@ -57,6 +57,8 @@ use args::{MAX_COMMAND_BYTES, MapArgs};
 
 /// Number of tasks whose values are inspected for warnings.
 const INSPECTED_ROWS: usize = 100;
+/// Number of tasks whose limits are validated before the batch starts. A later task with invalid limits fails.
+const VALIDATED_ROWS: usize = 100_000;
 
 /// Runs `titan map`, and returns the exit code.
 pub(crate) fn run(args: &MapArgs) -> Result<u8, CliError> {
@@ -87,7 +89,8 @@ pub(crate) fn run(args: &MapArgs) -> Result<u8, CliError> {
     let mut task_inputs =
         values::open(&lists, &batch.working_dir, saved_pipe.as_ref(), &warning_handler(args.printing.dry_run))?;
     // Reading ahead in a pipe could block.
-    let first_rows = task_inputs.peek(if saved_pipe.is_none() && !args.split.is_active() { INSPECTED_ROWS } else { 0 });
+    let can_read_ahead = saved_pipe.is_none() && !args.split.is_active();
+    let first_rows = task_inputs.peek(if can_read_ahead { INSPECTED_ROWS } else { 0 });
     let column_names: Vec<_> = task_inputs.headers.iter().flat_map(TableHeader::names).cloned().collect();
     let parser = TemplateParser {
         default_placeholder: value_options.replace.as_deref().map_or(b"{}", OsStrExt::as_bytes),
@@ -121,6 +124,11 @@ pub(crate) fn run(args: &MapArgs) -> Result<u8, CliError> {
     job.values = JobValues::Lists(ValueLists { column_names: column_names.clone(), ..lists });
     if let Some(error) = task_inputs.early_error.take() {
         return Err(Error::from(error).into());
+    }
+    if can_read_ahead && job.limits.has_placeholders() {
+        for (task_number, values) in (1..).zip(task_inputs.peek(VALIDATED_ROWS)) {
+            job.row_limits(&values, task_number).map_err(Error::from)?;
+        }
     }
     set_jobs(args, &mut batch, job)?;
     check_first_tasks(args, &batch, &mut task_inputs)?;

@@ -10,6 +10,7 @@ use titan_proto::time::Timestamp;
 use crate::effect::{ManagerRecord, TaskOutcome};
 use crate::event::HostId;
 use crate::evidence::EvidenceTable;
+use crate::row_limits::MemoryRaise;
 use crate::saved_state::{SavedFaults, SavedRetries, SavedState};
 use crate::status::TaskLifecycle;
 use crate::task_durations::TaskDurations;
@@ -22,6 +23,8 @@ pub(crate) struct RecoveredSchedule {
     /// The start time of each running attempt.
     pub(crate) running_since: BTreeMap<AttemptId, Timestamp>,
     pub(crate) retries: BTreeMap<TaskId, (SavedRetries, Timestamp)>,
+    /// How the memory of each task that has not completed was raised, by job and index.
+    pub(crate) memory_raises: BTreeMap<JobId, BTreeMap<u32, Vec<MemoryRaise>>>,
     /// The last failure reason of each task that has not completed, by job and index. Only services need it, but the
     /// journal does not record which jobs are services.
     pub(crate) last_failures: BTreeMap<JobId, BTreeMap<u32, String>>,
@@ -127,6 +130,9 @@ impl RecoveredSchedule {
                     update.failures.insert(task.index, reason.to_string());
                 }
             }
+            ManagerRecord::MemoryRaised { task, raise, .. } => {
+                self.memory_raises.entry(task.job).or_default().entry(task.index).or_default().push(*raise);
+            }
             ManagerRecord::TaskFinished { outcome, summary } => {
                 self.apply_outcome(outcome, summary.map_or(0, |summary| summary.run_time_us));
             }
@@ -189,6 +195,9 @@ impl RecoveredSchedule {
         }
         if let (TaskLifecycle::Completed, Some(failures)) = (state, self.last_failures.get_mut(&task.job)) {
             failures.remove(&task.index);
+        }
+        if let (TaskLifecycle::Completed, Some(raises)) = (state, self.memory_raises.get_mut(&task.job)) {
+            raises.remove(&task.index);
         }
         if state == TaskLifecycle::Failed {
             self.first_failed_index.entry(task.job).or_insert_with(|| task.index);

@@ -52,6 +52,7 @@ mod resource_requests;
 mod resume;
 mod retries;
 mod rolling_updates;
+mod row_limits;
 mod schedules;
 mod services;
 mod shutdown;

@@ -5,9 +5,10 @@
 
 mod dependencies;
 mod joins;
+mod requests;
 mod tasks;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Index, IndexMut, Range};
 use std::time::Duration;
 
@@ -22,6 +23,7 @@ use crate::status::TaskCounts;
 use crate::task_durations::TaskDurations;
 pub(crate) use dependencies::{DependencyGate, DependencyStatus, DependentJob, FinishEvent};
 use joins::JoinProgress;
+use requests::RowTable;
 use tasks::TaskList;
 pub(crate) use tasks::{Task, TaskState};
 
@@ -30,6 +32,8 @@ pub(crate) use tasks::{Task, TaskState};
 pub(crate) struct ManagedJob {
     pub(crate) spec: JobSpec,
     tasks: TaskList,
+    /// Set if the job has [`JobSpec::row_limits`].
+    row_table: Option<Box<RowTable>>,
     /// Number of PENDING tasks.
     pub(crate) pending_count: u32,
     /// Number of tasks in a final state.
@@ -107,6 +111,8 @@ pub(crate) struct JobTable {
     commits: BTreeMap<TaskId, AcceptedResult>,
     /// Finished tasks and jobs whose dependents have not been reevaluated yet. Empty between manager events.
     finish_events: Vec<FinishEvent>,
+    /// Jobs whose rows differ, and whose next row has not been compared with the hosts yet.
+    row_checks: BTreeSet<JobId>,
 }
 
 impl JobTable {
@@ -127,9 +133,12 @@ impl JobTable {
             assert!(upstream < job, "a job can only depend on earlier jobs");
             self.job_mut(upstream).dependents.push(DependentJob { job, dependency_index, is_per_task, allows_failure });
         }
+        let raises = schedule.memory_raises.remove(&job).unwrap_or_default();
+        let row_table = spec.row_limits.clone().map(|source| Box::new(RowTable::new(source, raises)));
         self.jobs.push(ManagedJob {
             spec: JobSpec { is_closed: false, task_count: 0, ..spec },
             tasks: TaskList::default(),
+            row_table,
             pending_count: 0,
             finished_count: 0,
             failure_cause_index: None,
@@ -198,6 +207,11 @@ impl JobTable {
         job.tasks.grow(count);
         job.pending_count += count;
         job.spec.task_count += count;
+        if let Some(table) = &mut job.row_table
+            && !job.spec.awaits_rows
+        {
+            table.grow_to(job.spec.task_count);
+        }
         job.spec.task_count - count..job.spec.task_count
     }
 
@@ -226,6 +240,7 @@ impl JobTable {
     }
 
     pub(crate) fn add_attempt(&mut self, task: TaskId, attempt: AttemptId) {
+        self.request_row_check(task.job);
         self.set_state(task, self.state(task).with_attempt(attempt));
         self[task].attempt_count += 1;
     }
@@ -250,8 +265,12 @@ impl JobTable {
             self.commits.remove(&task);
         }
         *self.count_mut(state) += 1;
+        self.request_row_check(task.job);
         let job = &mut self.jobs[task.job.0 as usize];
         job.finished_count += 1;
+        if let (Some(table), TaskState::Completed) = (&mut job.row_table, state) {
+            table.forget_raises(task.index);
+        }
         // A service fails only when too few replicas remain, so every failed replica triggers a new check.
         let is_new_failure_cause =
             state != TaskState::Completed && (job.failure_cause_index.is_none() || job.spec.service.is_some());
@@ -412,18 +431,6 @@ impl JobTable {
     /// Returns the largest number of queued attempts per slot that any job allows on any worker.
     pub(crate) fn max_queue_depth(&self) -> u32 {
         self.job_count_by_queue_depth.last_key_value().map_or(1, |(depth, _)| *depth)
-    }
-
-    /// Returns the request of a task's next attempt.
-    pub(crate) fn request(&self, task: TaskId) -> std::borrow::Cow<'_, crate::event::ResourceRequest> {
-        std::borrow::Cow::Borrowed(&self[task.job].spec.request)
-    }
-
-    pub(crate) fn attempt_request(
-        &self,
-        attempt: &crate::worker::AssignedAttempt,
-    ) -> std::borrow::Cow<'_, crate::event::ResourceRequest> {
-        self.request(attempt.task)
     }
 
     fn job_mut(&mut self, job: JobId) -> &mut ManagedJob {

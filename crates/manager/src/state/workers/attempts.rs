@@ -9,7 +9,7 @@ use titan_proto::time::Timestamp;
 
 use super::WorkerTable;
 use crate::effect::ManagerEffect;
-use crate::event::{ResourceRequest, WorkerId};
+use crate::event::WorkerId;
 use crate::state::jobs::JobTable;
 use crate::worker::{AssignedAttempt, AttemptPhase, Worker};
 
@@ -70,7 +70,7 @@ impl WorkerTable {
         epoch: Epoch,
         task: TaskId,
         worker: WorkerId,
-        request: &ResourceRequest,
+        jobs: &JobTable,
         now: Timestamp,
     ) -> (AttemptId, bool) {
         self.last_attempt_number += 1;
@@ -84,6 +84,7 @@ impl WorkerTable {
                 task,
                 worker,
                 phase: AttemptPhase::Scheduled,
+                limits: jobs.limits(task, None),
                 slot_free_at: measures_idle_time.then_some(now),
                 started_at: None,
                 uncounted_time: Duration::ZERO,
@@ -93,19 +94,19 @@ impl WorkerTable {
         );
         let needs_job_definition = self.update(worker, |assignee| {
             assignee.attempts.insert(attempt);
-            assignee.usage.add(request);
+            assignee.usage.add(&jobs.request(task));
             assignee.known_jobs.insert(task.job)
         });
         (attempt, needs_job_definition.expect("the worker is connected"))
     }
 
     /// Adds an attempt that a previous manager started.
-    pub(crate) fn adopt(&mut self, attempt: AttemptId, assignment: AssignedAttempt, request: &ResourceRequest) {
+    pub(crate) fn adopt(&mut self, attempt: AttemptId, assignment: AssignedAttempt, jobs: &JobTable) {
         self.attempts.insert(attempt, assignment);
         self.update(assignment.worker, |assignee| {
             assignee.attempts.insert(attempt);
             if !assignment.has_exited {
-                assignee.usage.add(request);
+                assignee.usage.add(&jobs.attempt_request(&assignment));
             }
         });
     }
@@ -119,7 +120,7 @@ impl WorkerTable {
             worker.attempts.remove(&attempt);
             worker.pending_recalls -= recall_count;
             if !assignment.has_exited {
-                worker.usage.remove(&jobs[assignment.task.job].spec.request);
+                worker.usage.remove(&jobs.attempt_request(&assignment));
             }
         });
         assignment

@@ -1,0 +1,55 @@
+//! Gives the manager the limits of each row of a command job.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use titan_config::cluster::{Host, Reach};
+use titan_config::units::human_duration;
+use titan_manager::{RowLimitSource, RowLimits, SharedRowLimits};
+use titan_spec::batch::Batch;
+
+use super::command::CommandTasks;
+
+#[derive(Debug)]
+struct CommandLimits {
+    tasks: Arc<CommandTasks>,
+    /// See [`longest_allocation`].
+    longest_allocation: Option<(Duration, String)>,
+}
+
+/// Returns the source of a job's limits, or `None` if they are fixed.
+pub(super) fn source(batch: &Batch, tasks: &Arc<CommandTasks>) -> Option<SharedRowLimits> {
+    if tasks.job.limits.is_empty() {
+        return None;
+    }
+    let limits = CommandLimits { tasks: Arc::clone(tasks), longest_allocation: longest_allocation(batch) };
+    Some(SharedRowLimits(Arc::new(limits)))
+}
+
+/// If every host is a Slurm node with a time limit, returns the longest limit and how the user specified it.
+pub(crate) fn longest_allocation(batch: &Batch) -> Option<(Duration, String)> {
+    let time_limit = |host: &Host| if let Reach::Slurm(node) = &host.reach { node.time.clone() } else { None };
+    batch.cluster.hosts.iter().map(time_limit).collect::<Option<Vec<_>>>()?.into_iter().max()
+}
+
+impl RowLimitSource for CommandLimits {
+    fn rows_differ(&self) -> bool {
+        self.tasks.job.limits.has_placeholders()
+    }
+
+    fn limits(&self, index: u32, added_values: Option<&[Vec<u8>]>) -> Result<RowLimits, String> {
+        let values = added_values.map(<[_]>::to_vec).or_else(|| self.tasks.substitution_values(index));
+        // This happens only for a task that has finished, and that is read again if it is reopened.
+        let values = values.ok_or("the task's values are unknown")?;
+        let limits = self.tasks.job.row_limits(&values, self.tasks.number(index)).map_err(|error| error.to_string())?;
+        let timeout = Duration::from_millis(limits.timeout_ms);
+        match &self.longest_allocation {
+            Some((time_limit, limit_text)) if timeout >= *time_limit => Err(format!(
+                "no host meets the task's requirements: its timeout ({}) must be shorter than the allocation's time \
+                 limit ({limit_text})",
+                human_duration(timeout)
+            )),
+            _ => Ok(limits),
+        }
+    }
+}

@@ -1,0 +1,50 @@
+//! The cores, memory and timeout of tasks whose job has no fixed values for them.
+
+use std::fmt::Debug;
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+use titan_proto::id::AttemptId;
+
+/// What one row of a job requests. Zero means no request and no limit.
+#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct RowLimits {
+    /// Number of cores.
+    pub cpus: u32,
+    /// At least one size, in increasing order. A task that is killed for its memory runs again with the next one.
+    pub memory_sizes_bytes: Vec<u64>,
+    /// Maximum run time of an attempt.
+    pub timeout_ms: u64,
+}
+
+/// Computes the limits of a job's rows. The manager asks when a task is created or reopened. It must not block.
+pub trait RowLimitSource: Debug + Send + Sync {
+    /// Returns false if the first attempt of every row requests just [`crate::JobSpec::request`].
+    fn rows_differ(&self) -> bool;
+
+    /// Returns the limits of a row, or the reason with which its task fails.
+    ///
+    /// `added_values` is set if the user has just added the row, whose values only the manager has so far.
+    fn limits(&self, index: u32, added_values: Option<&[Vec<u8>]>) -> Result<RowLimits, String>;
+}
+
+/// A [`RowLimitSource`] that is compared by identity.
+#[derive(Debug, Clone)]
+pub struct SharedRowLimits(pub Arc<dyn RowLimitSource>);
+
+impl PartialEq for SharedRowLimits {
+    fn eq(&self, other: &Self) -> bool {
+        Arc::ptr_eq(&self.0, &other.0)
+    }
+}
+
+impl Eq for SharedRowLimits {}
+
+/// An increase of a task's memory.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MemoryRaise {
+    /// The new size.
+    pub memory_bytes: u64,
+    /// The size applies to the attempts after this one. An earlier attempt may still be running with less.
+    pub last_old_attempt: AttemptId,
+}
