@@ -51,6 +51,8 @@ pub enum OracleRule {
     Dependency,
     /// Under every manager, the rows of a job that fans out come from the producer's reported attempt.
     Rows,
+    /// An attempt has the limits of its row, gets more memory only after a kill, and fits into its host's memory.
+    Limits,
     /// An acknowledged cancellation of the batch takes effect.
     Cancel,
     /// After an acknowledged pause, drain or task cancellation, the affected tasks do not start.

@@ -36,7 +36,7 @@ const STOP_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Returns the `VERSION` and `VALUE` arguments of a command.
 pub(crate) fn parse_command(payload: &TaskPayload) -> (u32, String) {
-    let TaskPayload::Command(command) = payload else { panic!("a command arrived without its arguments") };
+    let command = payload.command().expect("a command arrives with its arguments");
     let argument = |index: usize| String::from_utf8_lossy(&command.args[index].text).into_owned();
     (argument(1).parse().expect("the first argument is a version"), argument(2))
 }
@@ -148,7 +148,11 @@ pub(crate) fn build_jobs(scenario: &SimScenario, version: u32) -> Vec<Job> {
         service: (plan.kind == JobKind::Service).then(|| service_settings(plan)),
         ..Job::default()
     };
-    scenario.jobs.iter().enumerate().map(build_job).collect()
+    let mut jobs: Vec<Job> = scenario.jobs.iter().enumerate().map(build_job).collect();
+    for (index, job) in jobs.iter_mut().enumerate() {
+        scenario.set_limits(index, job);
+    }
+    jobs
 }
 
 /// Returns one row of values for each task that the user adds to the running batch.

@@ -18,7 +18,7 @@ use titan_sim::FIRST_FAN_OUT_SEED;
 const CONTROL_EVENTS: [&str; 7] =
     ["AddValues: ok", "Pause: ok", "Drain: ok", "CancelTask: ok", "Slots: ok", "AddHost: ok", "Retry: ok"];
 /// Summary entries that show that manager changes, files, delays and local faults were exercised.
-const FEATURE_EVENTS: [&str; 13] = [
+const FEATURE_EVENTS: [&str; 14] = [
     "compared with a baseline",
     "change: Resume",
     "change: Detach",
@@ -32,6 +32,7 @@ const FEATURE_EVENTS: [&str; 13] = [
     "fault: Shutdown",
     "fault: TerminateAgent",
     "task: failed on a bad host",
+    "task: got more memory",
 ];
 
 /// Runs the `simulate` binary, asserts that it found no violations, and returns its stdout.

@@ -159,6 +159,10 @@ impl SimCommand {
                 },
                 Some(1),
             ),
+            CommandExit::OutOfMemory => {
+                let reason = "killed: memory limit exceeded".to_owned();
+                (AttemptOutcome::Failed { reason, cause: FailureCause::Task, result: Some(summary) }, None)
+            }
             CommandExit::Stopped => (AttemptOutcome::Cancelled, None),
         };
         let process = Some(ProcessExit { exit_code, wall_us, ..ProcessExit::default() });

@@ -38,6 +38,7 @@ use tracing::debug;
 use crate::network::SimSocket;
 use crate::oracle::{AgentExitCause, AgentId, CommandExit, CommandStart, Oracle};
 use crate::outcome::OracleRule;
+use crate::scenario::limits::{HOST_CORES, HOST_MEMORY_BYTES};
 use crate::scenario::{JobKind, MachineId, SimScenario};
 use crate::workload::parse_command;
 use commands::{CommandAction, CommandTable};
@@ -257,8 +258,8 @@ impl SimAgent {
             role: PeerRole::Agent,
             build: titan_agent::build_id(),
             target: titan_platform::machine::target(),
-            cores: 4,
-            memory_bytes: 8 << 30,
+            cores: HOST_CORES,
+            memory_bytes: HOST_MEMORY_BYTES,
             kernels: Vec::new(),
             batch: None,
             session: self.manager_session.map(|current| current.id),
@@ -506,8 +507,16 @@ impl SimAgent {
 
     fn start_command(&mut self, attempt: AttemptId, task: TaskId, payload: &TaskPayload) {
         let (version, value) = parse_command(payload);
-        let start =
-            CommandStart { agent: self.id, attempt, task, version, value, session_opened_at: self.session_opened_at };
+        let limits = if let TaskPayload::CommandWithLimits(_, limits) = payload { Some(**limits) } else { None };
+        let start = CommandStart {
+            agent: self.id,
+            attempt,
+            task,
+            version,
+            value,
+            session_opened_at: self.session_opened_at,
+            limits,
+        };
         let behavior = self.oracle.on_command_start(&start);
         match inputs::read(&self.staged_inputs.remove(&attempt).unwrap_or_default()) {
             Ok((files, stdin)) => self.oracle.check_inputs(task, files, &stdin),

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use titan_manager::TaskLifecycle;
 use titan_platform::sync::lock;
+use titan_proto::command::AttemptLimits;
 use titan_proto::id::{AttemptId, Epoch, JobId, TaskId};
 use titan_random::SeededRng;
 use tokio::time::Instant;
@@ -44,6 +45,8 @@ pub(crate) enum AgentExitCause {
 pub(crate) enum CommandExit {
     Success,
     Failure,
+    /// The command was killed for exceeding its memory limit.
+    OutOfMemory,
     /// The command was cancelled, or its agent exited.
     Stopped,
 }
@@ -60,6 +63,13 @@ pub(crate) struct CommandStart {
     pub(crate) value: String,
     /// Time at which the manager that started the command first connected to this agent.
     pub(crate) session_opened_at: Instant,
+    pub(crate) limits: Option<AttemptLimits>,
+}
+
+impl CommandStart {
+    pub(super) fn memory_bytes(&self) -> u64 {
+        self.limits.map_or(0, |limits| limits.memory_bytes)
+    }
 }
 
 /// The behavior of one execution of a command.
@@ -168,8 +178,12 @@ impl Oracle {
         });
         self.count_fan_out_events(&mut history, task);
         self.check_delays(&history, task);
+        self.check_limits(&history, start);
         self.record_progress();
         let mut behavior = self.next_behavior(&history, task);
+        if self.scenario.task_plan(task).memory_bytes > start.memory_bytes() {
+            behavior.exit = CommandExit::OutOfMemory;
+        }
         if self.scenario.bad_host == Some(history.machine_of(start))
             && self.scenario.job_plan(task).kind != JobKind::Service
         {
@@ -243,14 +257,19 @@ impl Oracle {
         }
         // Look for an earlier execution that makes this rerun illegal. An execution whose outcome was lost never makes
         // a rerun illegal.
-        let mut executions_not_lost = history.executions_of(start.task).filter(|execution| {
+        let executions_not_lost = history.executions_of(start.task).filter(|execution| {
             !history.is_outcome_lost(execution) && !history.was_outcome_found_too_late(execution, start)
         });
         let conflicting_execution = match job.kind {
             JobKind::SideEffects => {
                 // Each failure consumes one retry. Each retry request grants another `retries + 1` attempts.
                 let mut retry_budget = 0..job.retries + history.controls.retry_request_count * (job.retries + 1);
+                let needed_more_memory = |execution: &ExecutionRecord| {
+                    execution.exit == Some(CommandExit::OutOfMemory)
+                        && execution.start.memory_bytes() < start.memory_bytes()
+                };
                 executions_not_lost
+                    .filter(|execution| !needed_more_memory(execution))
                     .find(|execution| execution.exit != Some(CommandExit::Failure) || retry_budget.next().is_none())
             }
             // Titan may rerun these tasks speculatively, or as soon as their host stops responding.

@@ -10,6 +10,7 @@ mod delays;
 mod differential;
 mod executions;
 mod files;
+mod limits;
 mod results;
 mod rows;
 mod stdout;

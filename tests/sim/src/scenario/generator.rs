@@ -34,6 +34,9 @@ impl SimScenario {
         if seed >= FIRST_FAN_OUT_SEED {
             scenario.add_fan_out(rng);
         }
+        if rng.percent_chance(25) {
+            scenario.add_limits(rng);
+        }
         scenario
     }
 

@@ -8,6 +8,7 @@
 //! - `differential` generates timing-independent batches on healthy hosts. Each one runs with and without manager
 //!   changes (resume, detach or failover), so that the results can be compared.
 //! - `fan_out` gives any of these scenarios a pipeline whose rows are read at run time. It has its own range of seeds.
+//! - `limits` gives any of them limits that depend on the row, and tasks whose memory must grow.
 //!
 //! Regression tests store their scenarios as JSON, so the generator can change. A new field needs a default.
 
@@ -16,12 +17,14 @@ mod differential;
 pub(crate) mod fan_out;
 mod features;
 mod generator;
+pub(crate) mod limits;
 
 use std::fmt;
 use std::time::Duration;
 
 pub(crate) use differential::{PlannedChange, PlannedChangeKind};
 use fan_out::RowSource;
+use limits::LimitPlan;
 use serde::{Deserialize, Serialize};
 use titan_manager::HaltPolicy;
 use titan_proto::id::TaskId;
@@ -110,6 +113,8 @@ pub(crate) struct JobPlan {
     pub(crate) tasks: Vec<TaskPlan>,
     /// Number of trailing entries in `tasks` that exist only if the user adds them to the running batch.
     pub(crate) added_task_count: usize,
+    #[serde(default)]
+    pub(crate) limits: Option<LimitPlan>,
 }
 
 /// The input and output files of a job's tasks.
@@ -178,6 +183,9 @@ pub(crate) struct TaskPlan {
     /// Whether the agent warns about the task when it exits.
     pub(crate) emits_warning: bool,
     pub(crate) barrier: Option<StartBarrier>,
+    /// An execution with a lower memory limit is killed.
+    #[serde(default)]
+    pub(crate) memory_bytes: u64,
 }
 
 /// A condition that a command waits for before its run time starts to elapse.
@@ -320,7 +328,7 @@ impl fmt::Display for SimScenario {
         writeln!(formatter, "  max lease {:?}, bad host {:?}", self.max_lease, self.bad_host)?;
         let Self { keeps_order, has_slow_reader, halt, start_delay, .. } = self;
         writeln!(formatter, "  ordered {keeps_order}, slow reader {has_slow_reader}, {halt:?}, delay {start_delay:?}")?;
-        for (index, JobPlan { kind, source, retries, dependency, tasks, files, retry_wait, .. }) in
+        for (index, JobPlan { kind, source, retries, dependency, tasks, files, retry_wait, limits, .. }) in
             self.jobs.iter().enumerate()
         {
             let task_count = tasks.len();
@@ -328,7 +336,7 @@ impl fmt::Display for SimScenario {
                 formatter,
                 "  job {index}: {task_count} x {kind:?}, {source:?}, {retries} retries, after {dependency:?}"
             )?;
-            writeln!(formatter, "    retry wait {retry_wait:?}, {files:?}")?;
+            writeln!(formatter, "    retry wait {retry_wait:?}, {files:?}, limits {limits:?}")?;
         }
         if let Some(source) = self.row_source {
             writeln!(formatter, "  rows from {source:?}")?;
