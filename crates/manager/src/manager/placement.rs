@@ -30,21 +30,29 @@ impl Manager {
         }
         loop {
             self.revise_ranking();
-            for cancellation in self.planner().obsolete_reservations() {
-                self.scheduler.record(&cancellation, &self.queue);
+            for decision in self.planner().obsolete_reservations() {
+                self.carry_out(decision);
             }
             if self.queue.is_empty() || self.may_be_about_to_halt() {
                 return;
             }
             self.admission.apply_start_delay(self.config.start_delay, self.now);
             let Some(decision) = self.next_decision() else { return };
-            self.scheduler.record(&decision, &self.queue);
-            if let Decision::Start(task, worker) = decision {
+            self.carry_out(decision);
+        }
+    }
+
+    fn carry_out(&mut self, decision: Decision) {
+        match decision {
+            Decision::Start(task, worker) => {
+                let entry = self.queue.entry_of(task);
                 self.start_attempt(task, worker);
-                for revision in self.planner().overridden_reservations(task, worker) {
-                    self.scheduler.record(&revision, &self.queue);
+                for decision in self.planner().reservations_after_start(task, entry, worker) {
+                    self.carry_out(decision);
                 }
             }
+            Decision::Reserve(worker, reservation) => self.scheduler.reserve(worker, reservation),
+            Decision::CancelReservation(worker, entry) => self.scheduler.cancel_reservation(worker, entry),
         }
     }
 

@@ -6,9 +6,10 @@
 //! - [`estimates`]: how long each job takes, and how many of its tasks the cluster can run at once.
 //! - [`ranking`]: the order of the jobs, which follows from those estimates.
 //! - [`placement`]: finds the first task in that order that fits on a worker.
-//! - [`reservations`]: keeps later tasks from taking the resources that an earlier task waits for.
+//! - [`backfill`]: lets later tasks use what an earlier one does not need, by means of [`reservations`].
 //! - [`worker_queues`]: how many tasks a worker gets in advance, and when they are taken back.
 
+mod backfill;
 mod estimates;
 mod placement;
 mod ranking;
@@ -72,6 +73,7 @@ pub(crate) trait Eligibility {
 pub(crate) enum Decision {
     /// Assign an attempt of the task to the worker.
     Start(TaskId, WorkerId),
+    /// Add a reservation, or replace the one of the same entry.
     Reserve(WorkerId, Reservation),
     CancelReservation(WorkerId, QueueEntry),
 }
@@ -105,13 +107,12 @@ impl Scheduler {
         self.ranking[job].position
     }
 
-    /// Records a decision, before the manager carries it out.
-    pub(crate) fn record(&mut self, decision: &Decision, queue: &TaskQueue) {
-        match decision {
-            Decision::Start(task, worker) => self.reservations.consume(*worker, queue.entry_of(*task)),
-            Decision::Reserve(worker, reservation) => self.reservations.insert(*worker, reservation.clone()),
-            Decision::CancelReservation(worker, entry) => self.reservations.remove(*worker, *entry),
-        }
+    pub(crate) fn reserve(&mut self, worker: WorkerId, reservation: Reservation) {
+        self.reservations.insert(worker, reservation);
+    }
+
+    pub(crate) fn cancel_reservation(&mut self, worker: WorkerId, entry: QueueEntry) {
+        self.reservations.remove(worker, entry);
     }
 
     /// Records that a task with dependents has exited after `run_time`, and that its outputs are being committed.

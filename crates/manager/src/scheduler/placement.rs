@@ -33,7 +33,8 @@ impl<'a, E: Eligibility> Planner<'a, E> {
             self.view.jobs.is_pending(*task)
                 && self.view.workers[&worker].capacity.satisfies(&self.view.jobs.request(*task))
         });
-        let reservation = overtaken_tasks.take(MAX_RESERVING_TASKS).find_map(|task| self.reserve(task, worker));
+        let reservation =
+            overtaken_tasks.take(MAX_RESERVING_TASKS).find_map(|overtaken| self.reserve(overtaken, task.job, worker));
         reservation.or(Some(Decision::Start(task, worker)))
     }
 

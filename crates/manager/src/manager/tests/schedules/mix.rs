@@ -70,6 +70,19 @@ impl MixHost {
     }
 }
 
+impl MixJob {
+    pub(super) fn request(&self) -> ResourceRequest {
+        let label = LabelConstraint { label: "label".into(), value: Some("true".into()), negated: false };
+        ResourceRequest {
+            cpus: self.cpus,
+            memory_bytes: u64::from(self.memory_gib) << 30,
+            resources: (self.devices > 0).then(|| ("device".to_owned(), self.devices)).into_iter().collect(),
+            constraints: self.needs_label.then_some(label).into_iter().collect(),
+            ..ResourceRequest::default()
+        }
+    }
+}
+
 impl Mix {
     pub(super) fn on(hosts: &[MixHost]) -> Self {
         Self { hosts: hosts.to_vec(), ..Self::default() }
@@ -110,16 +123,9 @@ impl Mix {
 
     pub(super) fn specs(&self) -> Vec<JobSpec> {
         let spec = |job: &MixJob| {
-            let label = LabelConstraint { label: "label".into(), value: Some("true".into()), negated: false };
             let mean_ms = job.durations_ms.iter().sum::<u64>() / job.durations_ms.len() as u64;
             JobSpec {
-                request: ResourceRequest {
-                    cpus: job.cpus,
-                    memory_bytes: u64::from(job.memory_gib) << 30,
-                    resources: (job.devices > 0).then(|| ("device".to_owned(), job.devices)).into_iter().collect(),
-                    constraints: job.needs_label.then_some(label).into_iter().collect(),
-                    ..ResourceRequest::default()
-                },
+                request: job.request(),
                 priority: job.priority,
                 dependencies: job.dependencies.clone(),
                 expected_duration: self.has_history.then_some(Duration::from_millis(mean_ms)),

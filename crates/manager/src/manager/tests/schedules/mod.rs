@@ -62,6 +62,19 @@ fn large_tasks_that_become_ready_later_get_every_host() {
 }
 
 #[test]
+fn every_device_gets_its_cores_from_small_tasks() {
+    let mix = Mix::on(&[MixHost { devices: 2, ..host(8) }]).with(job(100)).with(job(1));
+    let mix = mix.then(after_job, MixJob { cpus: 3, devices: 1, ..job(20) });
+    assert_near(12, &mix, |schedule| schedule[&task_in(JOB_2, 19)].end_ms);
+}
+
+#[test]
+fn tasks_that_wait_for_memory_leave_other_slots_to_small_tasks() {
+    let mix = Mix::on(&[host(4)]).with(MixJob { memory_gib: 4, durations_ms: vec![10_000], ..job(0) });
+    assert_near(12, &mix.with(MixJob { memory_gib: 1, ..job(8) }).with(job(30)), makespan_ms);
+}
+
+#[test]
 fn short_step_before_scarce_job_starts_before_longer_tasks() {
     let mix = Mix::on(&[host(4)]).with(MixJob { durations_ms: vec![3_000; 12], ..job(0) }).with(job(1));
     assert_near(12, &mix.then(after_job, MixJob { devices: 1, ..job(11) }), makespan_ms);

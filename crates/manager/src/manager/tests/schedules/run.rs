@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::scheduler::Reservation;
+use crate::state::queue::QueueEntry;
 
 /// When and where a task runs.
 #[derive(Debug, Clone, Copy)]
@@ -39,6 +40,8 @@ struct MixRun<'a> {
     now_ms: u64,
     events: BTreeMap<u64, Vec<Event>>,
     schedule: Schedule,
+    /// The last attempt that each worker has got from each entry of the queue.
+    newest_attempts: BTreeMap<(WorkerId, QueueEntry), AttemptId>,
 }
 
 pub(super) fn run(mix: &Mix) -> Schedule {
@@ -46,7 +49,15 @@ pub(super) fn run(mix: &Mix) -> Schedule {
     let config = ManagerConfig { policy: mix.policy, unhealthy_after: secs(86_400), ..test_config() };
     let workers = mix.hosts.iter().map(|_| VirtualWorker::default()).collect();
     let harness = ManagerHarness::with_config(config);
-    let mut run = MixRun { mix, harness, workers, now_ms: 0, events: BTreeMap::new(), schedule: Schedule::new() };
+    let mut run = MixRun {
+        mix,
+        harness,
+        workers,
+        now_ms: 0,
+        events: BTreeMap::new(),
+        schedule: Schedule::new(),
+        newest_attempts: BTreeMap::new(),
+    };
     for number in 0..mix.hosts.len() as u32 {
         run.harness.launch_host(HostId(number));
     }
@@ -88,6 +99,9 @@ impl MixRun<'_> {
         let (earlier_reservations, earlier_wakeup) = (self.reservations(), self.harness.manager.next_wakeup());
         self.harness.now = Timestamp::default() + Duration::from_millis(self.now_ms);
         self.harness.handle(event);
+        for Assignment { worker, attempt, task } in self.harness.assignments() {
+            self.newest_attempts.insert((worker, self.harness.manager.queue.entry_of(task)), attempt);
+        }
         self.check_ended_reservations(&earlier_reservations);
         match self.harness.manager.next_wakeup() {
             None => self.check_waiting_tasks(),
@@ -164,13 +178,21 @@ impl MixRun<'_> {
         let current = self.reservations();
         for (worker, reservation, holder) in earlier_reservations.chunk_by(|a, b| a.0 == b.0).map(|all| &all[0]) {
             let has_priority = |task: TaskId| self.mix.job_of(task).priority > self.mix.job_of(*holder).priority;
-            let is_kept_or_replaced =
-                current.iter().any(|(id, other, task)| (id == worker && other == reservation) || has_priority(*task));
+            let is_kept_or_replaced = current.iter().any(|(id, other, task)| {
+                (id, other.entry, other.last_earlier_attempt)
+                    == (worker, reservation.entry, reservation.last_earlier_attempt)
+                    || has_priority(*task)
+            });
             let is_used = self.harness.assignments().iter().any(|Assignment { task, worker: id, .. }| {
                 let is_as_large = concurrency(*task) <= concurrency(*holder) || workers.len() < self.mix.hosts.len();
                 queue.entry_of(*task) == reservation.entry || has_priority(*task) || (id == worker && is_as_large)
             });
-            assert!(is_kept_or_replaced || is_used, "{holder} has lost its reservation on {worker:?}");
+            let has_started_task =
+                self.newest_attempts.get(&(*worker, reservation.entry)).copied() > reservation.last_earlier_attempt;
+            assert!(
+                is_kept_or_replaced || is_used || has_started_task,
+                "{holder} has lost its reservation on {worker:?}"
+            );
         }
     }
 
@@ -195,7 +217,13 @@ impl MixRun<'_> {
             for task in self.harness.manager.jobs.ids().filter_map(|job| queue.first_fresh(job)) {
                 let job = self.mix.job_of(task);
                 let leaves_room = reservations.iter().all(|(_, reservation, holder)| {
-                    host.fits(self.mix.job_of(*holder), jobs_after(reservation.last_earlier_attempt).chain([job]))
+                    let reserving_job = self.mix.job_of(*holder);
+                    let other_jobs = jobs_after(reservation.last_earlier_attempt)
+                        .filter(|other| other.request() != reservation.request);
+                    host.fits(
+                        reserving_job,
+                        other_jobs.chain(vec![reserving_job; reservation.task_count - 1]).chain([job]),
+                    )
                 });
                 assert!(
                     !(host.fits(job, jobs_after(None)) && leaves_room),

@@ -1,0 +1,236 @@
+//! Backfilling: later tasks use the resources that a waiting task does not need.
+//!
+//! Before a task overtakes an earlier one that does not fit, the earlier one reserves its request on a worker. From
+//! then on, a task may start on that worker only if the reserving task still fits once the attempts from before the
+//! reservation have finished. The reserving task therefore starts by that time, whatever the durations are.
+//!
+//! A reservation belongs to a [`QueueEntry`], so that equal tasks start in order on whichever worker is free first. If the
+//! overtaking job keeps several of them off a worker, they reserve it together. A single one would only ever replace
+//! its predecessor, and a host's second GPU could stay idle for lack of cores.
+//!
+//! A worker has several reservations only if their tasks can run together. The older one takes precedence: if its task
+//! starts and leaves too little for a newer one, that is renewed, so that the task counts as an earlier attempt.
+
+use std::cmp::Ordering;
+use std::collections::BTreeMap;
+
+use titan_proto::id::{AttemptId, JobId, TaskId};
+
+use super::reservations::Reservation;
+use super::{Decision, Eligibility, Planner, SchedulerView};
+use crate::event::{ResourceRequest, WorkerId};
+use crate::resources::ResourceUsage;
+use crate::state::queue::QueueEntry;
+use crate::worker::Worker;
+
+impl<E: Eligibility> Planner<'_, E> {
+    /// Returns the decisions that cancel or reduce the reservations that their tasks can no longer use.
+    pub(crate) fn obsolete_reservations(&self) -> Vec<Decision> {
+        let mut decisions = Vec::new();
+        let mut unreserved_counts: BTreeMap<QueueEntry, usize> = BTreeMap::new();
+        for (id, reservation @ Reservation { entry, request, .. }) in self.scheduler.reservations.iter() {
+            let unreserved_count = unreserved_counts.entry(*entry).or_insert_with(|| self.waiting_count(*entry));
+            let is_usable = |(task, worker): (TaskId, &Worker)| {
+                *self.view.jobs.request(task) == *request
+                    && self.eligibility.may_start(task)
+                    && self.eligibility.worker_filter(task)(worker)
+                    && self.fits_when_idle(worker, request, [])
+            };
+            if *unreserved_count == 0 || !self.holder(reservation).zip(self.view.workers.get(id)).is_some_and(is_usable)
+            {
+                decisions.push(Decision::CancelReservation(id, *entry));
+                continue;
+            }
+            let outstanding_count = self.outstanding_count(&self.view.workers[&id], reservation);
+            if outstanding_count > *unreserved_count {
+                let task_count = reservation.task_count - (outstanding_count - *unreserved_count);
+                decisions.push(Decision::Reserve(id, Reservation { task_count, ..reservation.clone() }));
+            }
+            *unreserved_count = unreserved_count.saturating_sub(outstanding_count);
+        }
+        decisions
+    }
+
+    /// Returns the changes to a worker's reservations after it has got a task from `entry`.
+    pub(crate) fn reservations_after_start(&self, task: TaskId, entry: QueueEntry, id: WorkerId) -> Vec<Decision> {
+        let revise = |reservation: &Reservation| {
+            let worker = &self.view.workers[&id];
+            let cancellation = Decision::CancelReservation(id, reservation.entry);
+            if reservation.entry == entry {
+                let is_fulfilled =
+                    self.count_equal_attempts(worker, &reservation.request, None) >= reservation.task_count;
+                is_fulfilled.then_some(cancellation)
+            } else if self.will_fit(worker, reservation, None) {
+                None
+            } else if self.fits_when_idle(worker, &self.view.jobs.request(task), [reservation]) {
+                let last_earlier_attempt = worker.newest_attempt();
+                Some(Decision::Reserve(id, Reservation { task_count: 1, last_earlier_attempt, ..reservation.clone() }))
+            } else {
+                Some(cancellation)
+            }
+        };
+        self.scheduler.reservations.on(id).iter().filter_map(revise).collect()
+    }
+
+    /// Returns the number of an entry's tasks that may reserve.
+    fn waiting_count(&self, entry: QueueEntry) -> usize {
+        let SchedulerView { jobs, queue, workers, .. } = self.view;
+        let is_single_row = queue.head_of(entry).is_some_and(|task| jobs.rows_differ(task.job));
+        if is_single_row { 1 } else { queue.count_equal_tasks(entry, workers.len()) }
+    }
+
+    /// Returns the next step in protecting a waiting task from `later_job`, which is about to use a worker.
+    pub(super) fn reserve(&self, task: TaskId, later_job: JobId, contested_worker: WorkerId) -> Option<Decision> {
+        let table = &self.scheduler.reservations;
+        let entry = self.view.queue.entry_of(task);
+        let request = self.view.jobs.request(task);
+        let is_suitable = self.eligibility.worker_filter(task);
+        let has_lower_priority =
+            |other: &Reservation| self.holder(other).is_none_or(|holder| self.priority(holder) < self.priority(task));
+        let is_reservable = |id: WorkerId, worker: &Worker| {
+            let others = table.on(id).iter().filter(|other| !has_lower_priority(other));
+            !table.contains(id, entry) && is_suitable(worker) && self.fits_when_idle(worker, &request, others)
+        };
+        if !is_reservable(contested_worker, &self.view.workers[&contested_worker]) {
+            return None;
+        }
+        let reserved_counts = table.of(entry).map(|(id, other)| self.outstanding_count(&self.view.workers[&id], other));
+        let unreserved_count = self.waiting_count(entry).saturating_sub(reserved_counts.sum());
+        if unreserved_count == 0 {
+            return None;
+        }
+        let candidates = self.view.workers.iter().filter(|(id, worker)| is_reservable(*id, worker));
+        let (id, worker) =
+            candidates.min_by_key(|(id, worker)| (worker.shortfall(&request), worker.assigned_count(), *id))?;
+        if !self.fits_when_idle(worker, &request, table.on(id)) {
+            let displaced = table.on(id).iter().rfind(|other| has_lower_priority(other))?;
+            return Some(Decision::CancelReservation(id, displaced.entry));
+        }
+        let task_count = self.count_to_reserve(worker, &request, later_job).min(unreserved_count);
+        let last_earlier_attempt = worker.newest_attempt();
+        Some(Decision::Reserve(
+            id,
+            Reservation { entry, request: request.into_owned(), task_count, last_earlier_attempt },
+        ))
+    }
+
+    /// Returns how many tasks with this request a worker could run without `later_job`, or 1 if that job is not in
+    /// their way. Reserving more would only leave resources idle.
+    fn count_to_reserve(&self, worker: &Worker, request: &ResourceRequest, later_job: JobId) -> usize {
+        let mut usage = ResourceUsage::default();
+        for attempt in self.view.workers.attempts_of(worker) {
+            let held = self.view.jobs.attempt_request(attempt);
+            if attempt.task.job != later_job || *held == *request {
+                usage.add(&held);
+            }
+        }
+        let mut additional_count = 0;
+        while worker.has_room(&usage, request) {
+            usage.add(request);
+            additional_count += 1;
+        }
+        if additional_count == 0 { 1 } else { additional_count + self.count_equal_attempts(worker, request, None) }
+    }
+
+    /// Returns true if a worker's reservations allow it to get a task.
+    pub(super) fn may_backfill(&self, task: TaskId, id: WorkerId) -> bool {
+        let mut has_older_reservation = false;
+        for reservation in self.scheduler.reservations.on(id) {
+            let worker = &self.view.workers[&id];
+            has_older_reservation |= reservation.entry == self.view.queue.entry_of(task);
+            if self.overrides(task, reservation, worker, has_older_reservation) {
+                continue;
+            }
+            // A queued attempt takes the next free slot, even if the reserving task could use it.
+            if worker.free_slots() == 0 || !self.will_fit(worker, reservation, Some(&self.view.jobs.request(task))) {
+                return false;
+            }
+        }
+        true
+    }
+
+    /// Returns true if a task may ignore a reservation.
+    fn overrides(&self, task: TaskId, reservation: &Reservation, worker: &Worker, has_older_reservation: bool) -> bool {
+        let Some(holder) = self.holder(reservation) else { return true };
+        let (own, other) = (&self.scheduler.ranking[task.job], &self.scheduler.ranking[holder.job]);
+        // A better task takes over only where that starves nothing: if it is an alternative that is at least as large,
+        // or if the first of the reserving tasks has started.
+        let is_alternative = || {
+            own.estimate.concurrency <= other.estimate.concurrency
+                && !self.fits_when_idle(worker, &self.view.jobs.request(task), [reservation])
+        };
+        let has_started_task = || self.outstanding_count(worker, reservation) < reservation.task_count;
+        let takes_over = own.position < other.position && (is_alternative() || has_started_task());
+        match self.priority(task).cmp(&self.priority(holder)) {
+            Ordering::Greater => true,
+            Ordering::Equal => has_older_reservation || takes_over,
+            Ordering::Less => false,
+        }
+    }
+
+    /// Returns true if the reserving tasks fit beside a new request, once their earlier attempts have finished.
+    fn will_fit(&self, worker: &Worker, reservation: &Reservation, new_request: Option<&ResourceRequest>) -> bool {
+        let mut usage = self.usage_after(worker, reservation.last_earlier_attempt);
+        let other_reserving_tasks =
+            std::iter::repeat_n(&reservation.request, self.outstanding_count(worker, reservation) - 1);
+        for request in other_reserving_tasks.chain(new_request) {
+            usage.add(request);
+        }
+        worker.has_room(&usage, &reservation.request)
+    }
+
+    /// Returns the number of tasks for which a reservation must still keep room; at least 1.
+    fn outstanding_count(&self, worker: &Worker, reservation: &Reservation) -> usize {
+        if reservation.task_count == 1 {
+            return 1;
+        }
+        let started_count = self.count_equal_attempts(worker, &reservation.request, reservation.last_earlier_attempt);
+        reservation.task_count.saturating_sub(started_count).max(1)
+    }
+
+    /// Counts a worker's attempts after `last_attempt` that have this request.
+    fn count_equal_attempts(
+        &self,
+        worker: &Worker,
+        request: &ResourceRequest,
+        last_attempt: Option<AttemptId>,
+    ) -> usize {
+        let later_attempts = worker.attempts.iter().rev().take_while(|id| Some(**id) > last_attempt);
+        later_attempts.filter(|id| *self.view.jobs.attempt_request(self.view.workers.attempt(**id)) == *request).count()
+    }
+
+    /// Returns true if a request fits beside the tasks of these reservations, once the worker's attempts have finished.
+    fn fits_when_idle<'r>(
+        &self,
+        worker: &Worker,
+        request: &ResourceRequest,
+        reservations: impl IntoIterator<Item = &'r Reservation>,
+    ) -> bool {
+        let mut usage = self.usage_after(worker, worker.newest_attempt());
+        for reservation in reservations {
+            usage.add(&reservation.request);
+        }
+        worker.has_room(&usage, request)
+    }
+
+    /// Returns what remains in use once the attempts up to `last_attempt` have finished, which replicas never do.
+    fn usage_after(&self, worker: &Worker, last_attempt: Option<AttemptId>) -> ResourceUsage {
+        let has_replicas = worker.usage.slotless_attempt_count > 0;
+        let mut usage = ResourceUsage::default();
+        for &id in worker.attempts.iter().rev().take_while(|id| has_replicas || Some(**id) > last_attempt) {
+            let request = self.view.jobs.attempt_request(self.view.workers.attempt(id));
+            if request.is_slotless || Some(id) > last_attempt {
+                usage.add(&request);
+            }
+        }
+        usage
+    }
+
+    fn holder(&self, reservation: &Reservation) -> Option<TaskId> {
+        self.view.queue.head_of(reservation.entry)
+    }
+
+    fn priority(&self, task: TaskId) -> i32 {
+        self.view.jobs[task.job].spec.priority
+    }
+}
