@@ -17,6 +17,7 @@ mod inspection;
 mod latency;
 mod pipelines;
 mod schedulers;
+mod schedules;
 mod script;
 mod suite;
 mod uplink;
@@ -33,13 +34,14 @@ use titan_bench::{format_table, measure_seconds};
 type Section = (&'static str, &'static str, fn(&mut Suite<'_>) -> io::Result<()>);
 
 /// Number of the first [`SECTIONS`] that make up docs/benchmarks.md.
-const PAGE_SECTION_COUNT: usize = 11;
+const PAGE_SECTION_COUNT: usize = 12;
 
-const SECTIONS: [Section; 17] = [
+const SECTIONS: [Section; 18] = [
     ("tasks", "Tasks", bench_command::measure_tasks),
     ("laptop", "A laptop's link", uplink::compare_with_peers),
     ("distance", "Distant hosts", distance::measure),
     ("pipelines", "Pipelines", pipelines::measure),
+    ("schedules", "Schedules", schedules::measure),
     ("slurm", "Slurm", schedulers::measure_slurm),
     ("detach", "Detached batches", workloads::measure_detach),
     ("ssh", "SSH", bench_command::measure_ssh),
