@@ -19,8 +19,10 @@ enum Event {
     Worker(WorkerId, WorkerEvent),
 }
 
+#[derive(Clone, Copy)]
 enum WorkerEvent {
-    Message(ToAgent),
+    Start(AttemptId, TaskId),
+    Recall(AttemptId),
     InputsFetched,
     Exited(AttemptId),
 }
@@ -113,7 +115,12 @@ impl MixRun<'_> {
         }
         for effect in std::mem::take(&mut self.harness.effects) {
             if let ManagerEffect::Send { worker, message } = effect {
-                self.push(self.mix.latency_ms, Event::Worker(worker, WorkerEvent::Message(message)));
+                let event = match message {
+                    ToAgent::Start { attempt, task, .. } => WorkerEvent::Start(attempt, task),
+                    ToAgent::Recall { attempt } => WorkerEvent::Recall(attempt),
+                    _ => continue,
+                };
+                self.push(self.mix.latency_ms, Event::Worker(worker, event));
             } else if let ManagerEffect::Commit { task } = effect {
                 self.push(self.mix.commit_ms, Event::Manager(ManagerEvent::Committed { task, error: None }));
             }
@@ -123,11 +130,11 @@ impl MixRun<'_> {
     fn on_worker_event(&mut self, id: WorkerId, event: WorkerEvent) {
         let worker = &mut self.workers[id.0 as usize];
         match event {
-            WorkerEvent::Message(ToAgent::Start { attempt, task, .. }) => {
+            WorkerEvent::Start(attempt, task) => {
                 worker.queued.insert(attempt, (task, self.now_ms + self.mix.upload_ms));
                 self.push(self.mix.upload_ms, Event::Worker(id, WorkerEvent::InputsFetched));
             }
-            WorkerEvent::Message(ToAgent::Recall { attempt }) => {
+            WorkerEvent::Recall(attempt) => {
                 let was_queued = worker.queued.remove(&attempt).is_some();
                 self.send(
                     id,
@@ -139,7 +146,7 @@ impl MixRun<'_> {
                 let outcome = AttemptOutcome::Completed(ResultSummary { run_time_us, ..RESULT_SUMMARY });
                 self.send(id, ToManager::Finished { attempt, outcome, process: None });
             }
-            WorkerEvent::Message(_) | WorkerEvent::InputsFetched => {}
+            WorkerEvent::InputsFetched => {}
         }
         self.start_attempts(id);
     }
