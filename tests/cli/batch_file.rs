@@ -412,3 +412,16 @@ fn similar_failures_are_grouped_into_one_line() {
     output.assert_stderr_contains("30 tasks CANCELLED: task ");
     output.assert_stderr_count(2, ", and similar errors");
 }
+
+#[test]
+fn second_run_starts_longest_job_first() {
+    let env = TestEnv::new();
+    // The device makes the jobs run one at a time.
+    env.write_cluster("[[host]]\nname = 'h'\ncommand = ['sh']\nslots = 2\nresources = { device = 1 }\n");
+    let job = |name| format!("[[job]]\nname = '{name}'\nshell = 'echo {name}'\nresources = {{ device = 1 }}\n");
+    env.write("b.toml", ["a", "b"].map(job).concat());
+    let run = || env.run_titan("batch --cluster c.toml --batch-dir store b.toml").assert_exit_code(0).stdout_text();
+    assert_eq!(run(), "a\nb\n");
+    env.run_sh(r#"set store/*/durations; grep '"b":' "$1" && echo '{"a":1,"b":9000000}' > "$1""#).assert_exit_code(0);
+    assert_eq!(run(), "b\na\n");
+}
