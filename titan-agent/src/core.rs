@@ -107,6 +107,8 @@ pub struct Agent {
     slots: u32,
     /// Number of slots that the host's resource limits currently allow the agent to use.
     capacity: u32,
+    /// Set while some slots have no core, because attempts have reserved several.
+    max_slots: Option<u32>,
     /// Zero means that the lease does not expire.
     configured_lease: Duration,
     /// The latest grant of any manager. It applies if it is longer than `configured_lease`.
@@ -268,6 +270,7 @@ impl Agent {
             }
             ToAgent::Retire { attempt } => self.on_retire(attempt, effects),
             ToAgent::SetSlots { slots } => self.on_set_slots(slots, effects),
+            ToAgent::LimitSlots { max_slots } => self.max_slots = max_slots,
             ToAgent::SetLease { lease_ms } => {
                 self.granted_lease = Duration::from_millis(lease_ms);
                 effects.push(AgentEffect::Send(ToManager::LeaseSet));
@@ -289,6 +292,7 @@ impl Agent {
     fn on_configure(&mut self, config: SessionConfig, effects: &mut Vec<AgentEffect>) {
         self.slots = config.slots.clamp(1, MAX_SLOTS);
         self.capacity = self.slots;
+        self.max_slots = None;
         self.configured_lease = Duration::from_millis(config.lease_ms);
         self.exits_on_disconnect = config.exits_on_disconnect;
         effects.push(AgentEffect::Configure(SessionConfig { slots: self.slots, ..config }));

@@ -78,6 +78,9 @@ pub enum ToAgent {
     /// Defines a file set by a blob that holds its encoded entries, in place of [`ToAgent::Files`]. A long list thus
     /// passes through the host's cache like a file. Since version 10.
     FileList { set: FileSetId, list: FileListBlob },
+    /// Limits how many slots may be in use, because some attempts have reserved the cores of the others. `None` and
+    /// [`ToAgent::Configure`] remove the limit. Since version 11.
+    LimitSlots { max_slots: Option<u32> },
 }
 
 /// An attempt that an agent still holds from a previous manager, because it is running or its outcome is

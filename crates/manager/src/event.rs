@@ -63,7 +63,7 @@ impl Allocation {
 #[serde(default)]
 pub struct ResourceRequest {
     /// Number of cores, named after the `--cpus` option and counted against [`WorkerCapacity::cores`]. If zero, the
-    /// task uses one core, which it may share with the replicas of services.
+    /// task uses one core, but still runs if services have reserved all of them.
     pub cpus: u32,
     /// Memory to reserve, or zero for none.
     pub memory_bytes: u64,

@@ -14,8 +14,6 @@ pub(crate) const UNITS_PER_GPU: u64 = 1 << 30;
 pub(crate) struct ResourceUsage {
     /// Number of attempts that occupy a slot or wait for one.
     pub(crate) slots: u32,
-    /// Number of cores that those attempts use beyond one each.
-    pub(crate) extra_cores: u32,
     /// Sum of the requested cores. An attempt that occupies a slot counts as at least one core.
     pub(crate) cores: u32,
     pub(crate) memory_bytes: u64,
@@ -31,10 +29,7 @@ pub(crate) struct ResourceUsage {
 
 impl ResourceUsage {
     pub(crate) fn add(&mut self, request: &ResourceRequest) {
-        if !request.is_slotless {
-            self.slots += 1;
-            self.extra_cores += request.cores() - 1;
-        }
+        self.slots += u32::from(!request.is_slotless);
         self.cores += request.cores();
         self.memory_bytes += request.memory_bytes;
         self.gpu_units += request.gpu_units();
@@ -46,10 +41,7 @@ impl ResourceUsage {
     }
 
     pub(crate) fn remove(&mut self, request: &ResourceRequest) {
-        if !request.is_slotless {
-            self.slots -= 1;
-            self.extra_cores -= request.cores() - 1;
-        }
+        self.slots -= u32::from(!request.is_slotless);
         self.cores -= request.cores();
         self.memory_bytes -= request.memory_bytes;
         self.gpu_units -= request.gpu_units();

@@ -40,6 +40,8 @@ pub(crate) struct Worker {
     /// Number of tasks that the worker can currently run at once. A resource shortage can reduce it below the
     /// configured slots.
     pub(crate) usable_slots: u32,
+    /// The last [`Self::active_slots`] that the agent was sent, unless it may use all slots.
+    pub(crate) sent_max_slots: Option<u32>,
     pub(crate) liveness: Liveness,
     pub(crate) last_seen: Timestamp,
     /// The round-trip time of the worker's connection, or zero if it is short or unknown.
@@ -80,6 +82,7 @@ impl Worker {
             usable_slots: capacity.slots,
             expires_at: capacity.allocation.as_ref().and_then(|allocation| Some(now + allocation.remaining_time?)),
             capacity,
+            sent_max_slots: None,
             liveness: Liveness::Healthy,
             last_seen: now,
             round_trip: Duration::ZERO,
@@ -107,18 +110,25 @@ impl Worker {
         self.attempts.len() as u32 - self.usage.slotless_attempt_count
     }
 
-    /// Returns the number of slots that have a core, which attempts with several cores reduce.
+    /// Returns the number of slots that have a core, which replicas and attempts with several cores reduce. One always
+    /// remains, so that a service cannot block the tasks that use it.
     fn slots_with_core(&self, usage: &ResourceUsage) -> u32 {
-        self.usable_slots.min(self.capacity.usable_cores().saturating_sub(usage.extra_cores))
+        let extra_cores = usage.cores - usage.slots;
+        self.capacity.usable_cores().saturating_sub(extra_cores).clamp(1, self.usable_slots)
+    }
+
+    /// Returns the number of attempts that the worker may currently run at once.
+    pub(crate) fn active_slots(&self) -> u32 {
+        self.slots_with_core(&self.usage)
     }
 
     pub(crate) fn free_slots(&self) -> u32 {
-        self.slots_with_core(&self.usage).saturating_sub(self.assigned_count())
+        self.active_slots().saturating_sub(self.assigned_count())
     }
 
-    /// Returns the number of attempts in excess of the usable slots.
+    /// Returns the number of attempts in excess of the active slots.
     pub(crate) fn queue_len(&self) -> u32 {
-        self.assigned_count().saturating_sub(self.usable_slots)
+        self.assigned_count().saturating_sub(self.active_slots())
     }
 
     /// Returns the number of queued attempts that are not being recalled.
@@ -136,11 +146,7 @@ impl Worker {
     /// The queue is limited by `max_queued`, by `max_queued_per_slot`, and by the larger of [`MAX_QUEUED_ATTEMPTS`] and
     /// the number of slots.
     pub(crate) fn can_accept_attempt(&self, max_queued: u32, max_queued_per_slot: u32) -> bool {
-        let slots = self.usable_slots;
-        // An agent counts only slots, so it would start a queued attempt without a core.
-        if self.slots_with_core(&self.usage) < slots {
-            return self.free_slots() > 0;
-        }
+        let slots = self.active_slots();
         let queue_limit = slots.saturating_mul(max_queued_per_slot).min(MAX_QUEUED_ATTEMPTS.max(slots));
         self.assigned_count() < slots + max_queued.min(queue_limit)
     }

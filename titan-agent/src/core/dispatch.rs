@@ -123,6 +123,7 @@ impl Agent {
     fn can_dispatch_early(&self, queued: &QueuedAttempt) -> bool {
         let usable_slots = self.capacity as usize;
         queued.payload.command().is_some()
+            && self.max_slots.is_none()
             && queued.attempt_count <= 1
             && !self.gpu_jobs.contains(&queued.task.job)
             && self.average_command_time < FAST_COMMAND_THRESHOLD
@@ -147,6 +148,9 @@ impl Agent {
 
     /// Returns the concurrency limit that applies to `queued`: the number of usable slots, or more during a burst.
     fn concurrency_limit(&self, queued: &QueuedAttempt, burst_size: usize) -> usize {
+        if let Some(max_slots) = self.max_slots {
+            return max_slots.min(self.capacity) as usize;
+        }
         let can_burst = attempt_kind(&queued.payload, queued.attempt_count) == AttemptKind::Kernel
             && self.all_running_are(AttemptKind::Kernel);
         let usable_slots = self.capacity as usize;

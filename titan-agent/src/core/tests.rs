@@ -121,6 +121,15 @@ fn concurrency_is_limited_by_slots() {
 }
 
 #[test]
+fn queued_attempts_wait_while_slots_are_limited() {
+    let mut harness = AgentHarness::new(2);
+    harness.receive(ToAgent::LimitSlots { max_slots: Some(1) });
+    assert_eq!([1, 2, 3].map(|number| started_attempts(&harness.enqueue(number)).len()), [1, 0, 0]);
+    assert_eq!(started_attempts(&harness.complete(1, 10)), [2]);
+    assert_eq!(started_attempts(&harness.receive(ToAgent::LimitSlots { max_slots: None })), [3]);
+}
+
+#[test]
 fn task_waiting_for_inputs_is_overtaken_only_with_multiple_slots() {
     for (slots, started_before_staging, started_after_staging) in [(1, vec![], vec![1]), (2, vec![2], vec![1])] {
         let mut harness = AgentHarness::new(slots);

@@ -111,6 +111,7 @@ impl Manager {
     pub(super) fn apply_slot_override(&mut self, worker_id: WorkerId) {
         let Some(&slots) = self.controls.slot_overrides.get(&self.workers[&worker_id].host) else { return };
         self.workers.set_slots(worker_id, slots);
+        self.workers.update_slot_limit(worker_id, &mut self.effects);
         self.queue.request_schedulability_check();
         self.effects.push(ManagerEffect::Send { worker: worker_id, message: ToAgent::SetSlots { slots } });
     }

@@ -18,7 +18,9 @@ impl Eligibility for Manager {
     }
 
     fn may_use(&self, worker: &Worker) -> bool {
-        self.accepts_tasks(worker) && !self.config.should_throttle(worker)
+        // Other tasks would take all slots while the agent detects its GPUs.
+        let awaits_gpus = self.jobs.requests_gpus() && worker.capacity.gpus.is_none();
+        self.accepts_tasks(worker) && !self.config.should_throttle(worker) && !awaits_gpus
     }
 
     fn worker_filter(&self, task: TaskId) -> impl Fn(&Worker) -> bool {

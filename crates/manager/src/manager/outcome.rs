@@ -380,6 +380,7 @@ impl Manager {
     /// Removes an attempt that its worker no longer holds.
     pub(super) fn release_attempt(&mut self, attempt: AttemptId) -> AssignedAttempt {
         let assignment = self.workers.release(attempt, &self.jobs);
+        self.workers.update_slot_limit(assignment.worker, &mut self.effects);
         self.remove_replica_attempt(assignment.task, attempt);
         assignment
     }

@@ -78,6 +78,7 @@ impl Manager {
     pub(super) fn start_attempt(&mut self, task: TaskId, worker: WorkerId) {
         let (attempt, needs_job_definition) =
             self.workers.assign(self.config.epoch, task, worker, &self.jobs, self.now);
+        self.workers.update_slot_limit(worker, &mut self.effects);
         self.admission.record_start(self.now);
         self.queue.remove(task);
         self.jobs.add_attempt(task, attempt);

@@ -188,10 +188,11 @@ impl Manager {
         }
         let request = &self.jobs[task.job].spec.request;
         let is_suitable = self.suitability_filter(task);
-        let candidates = self
-            .workers
-            .iter()
-            .filter(|(_, worker)| is_suitable(worker) && worker.has_free_resources(&worker.usage, request));
+        let candidates = self.workers.iter().filter(|(id, worker)| {
+            is_suitable(worker)
+                && worker.has_free_resources(&worker.usage, request)
+                && !self.planner().would_block_task(request, *id)
+        });
         let same_service_replica_count = |worker: &Worker| {
             self.workers.attempts_of(worker).filter(|assignment| assignment.task.job == task.job).count()
         };

@@ -149,6 +149,29 @@ impl<E: Eligibility> Planner<'_, E> {
         true
     }
 
+    /// Returns true if a replica would take the only worker that a queued task can use. The replica may run until that
+    /// task has finished, so the task must go first.
+    pub(crate) fn would_block_task(&self, replica_request: &ResourceRequest, id: WorkerId) -> bool {
+        let worker = &self.view.workers[&id];
+        let mut usage = self.usage_after(worker, worker.newest_attempt());
+        usage.add(replica_request);
+        self.view.queue.heads().filter(|task| self.eligibility.may_start(*task)).any(|task| {
+            let request = self.view.jobs.request(task);
+            let is_suitable = self.eligibility.worker_filter(task);
+            let usable_workers = self
+                .view
+                .workers
+                .iter()
+                .filter(|(_, other)| is_suitable(other) && self.fits_when_idle(other, &request, []));
+            !worker.has_room(&usage, &request) && usable_workers.map(|(other_id, _)| other_id).eq([id])
+        })
+    }
+
+    /// Returns true if the replicas on a worker leave too little for a request, however long it waits.
+    pub(crate) fn is_blocked_by_replicas(&self, worker: &Worker, request: &ResourceRequest) -> bool {
+        worker.has_room(&ResourceUsage::default(), request) && !self.fits_when_idle(worker, request, [])
+    }
+
     /// Returns true if a task may ignore a reservation.
     fn overrides(&self, task: TaskId, reservation: &Reservation, worker: &Worker, has_older_reservation: bool) -> bool {
         let Some(holder) = self.holder(reservation) else { return true };

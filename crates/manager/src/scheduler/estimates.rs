@@ -8,6 +8,8 @@ use titan_proto::id::JobId;
 
 use super::SchedulerView;
 use crate::event::ResourceRequest;
+use crate::resources::ResourceUsage;
+use crate::worker::Worker;
 
 /// The duration of every task while none is known. Paths then count steps.
 const DEFAULT_DURATION_S: f64 = 1.0;
@@ -20,6 +22,9 @@ pub(super) struct JobEstimate {
     pub(super) duration_s: f64,
     /// Number of the job's tasks that the idle cluster could run at once; at least 1.
     pub(super) concurrency: u64,
+    /// Like `concurrency`, but just above that of the *bottleneck* if the job still fits while the bottleneck takes all
+    /// that it can. The bottleneck is the scarce request with the most work left, which should never pause.
+    pub(super) ranked_concurrency: f64,
     /// The longest sequence of dependent tasks that starts with one of this job.
     pub(super) chain_s: f64,
     /// Like `chain_s`, plus the time for which the tasks of later jobs must queue for a scarce resource.
@@ -39,13 +44,21 @@ pub(super) struct Estimates {
 }
 
 /// The PENDING tasks that have the same request.
+#[derive(Default)]
 struct Demand {
+    jobs: Vec<JobId>,
     concurrency: u64,
     work_s: f64,
+    /// Like `work_s`, plus the tasks on workers.
+    unfinished_work_s: f64,
     longest_task_s: f64,
 }
 
 impl Demand {
+    fn backlog_s(&self) -> f64 {
+        self.unfinished_work_s / self.concurrency as f64
+    }
+
     /// Returns the time that the tasks would take on their own, plus a margin. A chain that is longer only through
     /// noise should not take their resources.
     fn time_s(&self) -> f64 {
@@ -66,10 +79,11 @@ impl Estimates {
             };
             let new_demand = |request: &Cow<'_, ResourceRequest>| Demand {
                 concurrency: concurrency(request, view),
-                work_s: 0.0,
-                longest_task_s: 0.0,
+                ..Demand::default()
             };
             let demand = demands.entry(request).or_insert_with_key(new_demand);
+            demand.jobs.push(id);
+            demand.unfinished_work_s += duration_s * f64::from(job.spec.task_count - job.finished_count);
             demand.work_s += duration_s * f64::from(job.pending_count);
             if job.pending_count > 0 {
                 demand.longest_task_s = demand.longest_task_s.max(duration_s);
@@ -83,8 +97,32 @@ impl Estimates {
         let scarce_demands = demands.values().filter(|demand| demand.concurrency < slots);
         let remaining_s = scarce_demands.map(Demand::time_s).fold(all_requests_s, f64::max);
         let mut estimates = Self { jobs, remaining_s, request_count: demands.len() };
+        estimates.add_ranked_concurrency(&demands, view, slots);
         estimates.add_paths(view, slots);
         estimates
+    }
+
+    fn add_ranked_concurrency(
+        &mut self,
+        demands: &BTreeMap<Cow<'_, ResourceRequest>, Demand>,
+        view: SchedulerView<'_>,
+        slots: u64,
+    ) {
+        let scarce_demands = demands.iter().filter(|(_, demand)| demand.concurrency < slots);
+        let bottleneck = scarce_demands.max_by(|(_, a), (_, b)| a.backlog_s().total_cmp(&b.backlog_s()));
+        for (request, demand) in demands {
+            let ranked_concurrency = match bottleneck {
+                Some((other_request, other))
+                    if demand.concurrency < other.concurrency && fits_beside(request, other_request, view) =>
+                {
+                    other.concurrency as f64 + 0.5
+                }
+                _ => demand.concurrency as f64,
+            };
+            for job in &demand.jobs {
+                self.jobs[job.0 as usize].ranked_concurrency = ranked_concurrency;
+            }
+        }
     }
 
     /// A job depends only on earlier ones, so one pass from the last job to the first finds all paths.
@@ -133,10 +171,25 @@ fn durations_s(view: SchedulerView<'_>) -> impl Iterator<Item = f64> {
 /// Returns how many tasks with this request the idle cluster could run at once, but at least 1.
 pub(super) fn concurrency(request: &ResourceRequest, view: SchedulerView<'_>) -> u64 {
     let on_workers: u64 = view.workers.values().map(|worker| worker.capacity.concurrency(request)).sum();
-    // Hosts connect one by one. The first should not fill up with tasks that the others can probably run too.
+    (on_workers + starting_hosts_for(request, view)).max(1)
+}
+
+/// Returns true if a request fits on some host that runs as many tasks with the `other` request as it can.
+fn fits_beside(request: &ResourceRequest, other: &ResourceRequest, view: SchedulerView<'_>) -> bool {
+    let has_room = |worker: &Worker| {
+        let mut usage = ResourceUsage::default();
+        for _ in 0..worker.capacity.concurrency(other) {
+            usage.add(other);
+        }
+        worker.capacity.satisfies(request) && worker.has_room(&usage, request)
+    };
+    starting_hosts_for(request, view) > starting_hosts_for(other, view) || view.workers.values().any(has_room)
+}
+
+/// Returns the number of starting hosts that can probably run a request. Hosts connect one by one, and the first should
+/// not fill up with tasks that the others can run too.
+fn starting_hosts_for(request: &ResourceRequest, view: SchedulerView<'_>) -> u64 {
     let needs_special_host =
         !request.constraints.is_empty() || !request.resources.is_empty() || request.gpu_thousandths > 0;
-    let starting_hosts = view.host_count.saturating_sub(view.workers.len() as u64);
-    let on_starting_hosts = if needs_special_host { 0 } else { starting_hosts };
-    (on_workers + on_starting_hosts).max(1)
+    if needs_special_host { 0 } else { view.host_count.saturating_sub(view.workers.len() as u64) }
 }

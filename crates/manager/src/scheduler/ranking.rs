@@ -30,7 +30,7 @@ struct SortKey {
     /// A chain that is longer than the remaining work determines when the batch ends.
     is_critical: Reverse<bool>,
     /// Tasks that need a scarce resource run while there are others to fill the rest of the cluster.
-    concurrency: u64,
+    concurrency_thousandths: u64,
     path: Reverse<PathRank>,
 }
 
@@ -189,7 +189,7 @@ fn sort_keys(view: SchedulerView<'_>, estimates: &Estimates) -> Vec<SortKey> {
     let mut row_paths: Vec<PathRank> = Vec::with_capacity(view.jobs.ids().len());
     let mut keys = Vec::with_capacity(view.jobs.ids().len());
     for (job, continues_first_row) in view.jobs.ids().zip(first_row_steps(view.jobs)) {
-        let JobEstimate { concurrency, chain_s, path_s, descendants, .. } = estimates[job];
+        let JobEstimate { ranked_concurrency, chain_s, path_s, descendants, .. } = estimates[job];
         let own_path = if is_sequential {
             PathRank::default()
         } else {
@@ -204,7 +204,7 @@ fn sort_keys(view: SchedulerView<'_>, estimates: &Estimates) -> Vec<SortKey> {
             priority: Reverse(view.jobs[job].spec.priority),
             continues_first_row: Reverse(continues_first_row),
             is_critical: Reverse(is_critical),
-            concurrency,
+            concurrency_thousandths: thousandths(ranked_concurrency),
             path: Reverse(if is_critical { own_path } else { row_path }),
         });
     }

@@ -30,7 +30,18 @@ impl<E: Eligibility> Planner<'_, E> {
 
     pub(super) fn has_room_in_queue(&self, task: TaskId, worker: &Worker, max_queued: u32) -> bool {
         let depth = self.queue_depth(task, worker);
-        worker.can_accept_attempt(max_queued, depth) && self.eligibility.may_queue(task, worker, depth)
+        worker.can_accept_attempt(max_queued, depth)
+            && self.eligibility.may_queue(task, worker, depth)
+            && !self.is_starting_large_task(worker)
+    }
+
+    /// Returns true if an attempt holds extra resources, and may still be fetching its inputs. A queued attempt could
+    /// take its slot, and leave those resources idle.
+    fn is_starting_large_task(&self, worker: &Worker) -> bool {
+        // Such an attempt is assigned only to a free slot, so a worker with a queue has none.
+        worker.usage.extra_resource_attempt_count > 0
+            && worker.queue_len() == 0
+            && self.recallable_attempts(worker).any(|(_, task)| self.view.jobs.request(task).needs_extra_resources())
     }
 
     /// Returns the number of attempts per slot up to which a worker's queue accepts a task.

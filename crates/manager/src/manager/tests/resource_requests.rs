@@ -2,12 +2,19 @@
 
 use std::collections::VecDeque;
 
+use titan_proto::message::GpuStatus;
+
 use super::*;
 use crate::config::LoadLimit;
-use crate::event::LabelConstraint;
+use crate::event::{LabelConstraint, ServiceSpec};
 
 fn job_requesting(task_count: TaskCount, request: ResourceRequest) -> JobSpec {
     JobSpec { request, ..test_job(task_count) }
+}
+
+fn service_requesting(cores: u32) -> JobSpec {
+    let service = Some(ServiceSpec { min_ready: 1, ..ServiceSpec::default() });
+    JobSpec { service, ..job_requesting(TaskCount(1), ResourceRequest { is_slotless: true, ..cpus(cores) }) }
 }
 
 fn cpus(cpus: u32) -> ResourceRequest {
@@ -87,9 +94,10 @@ fn small_tasks_do_not_starve_large_task() {
     harness.complete(WORKER_1, attempt(1));
     assert_eq!(harness.assignments()[0], assignment(WORKER_1, attempt(2), task_in(JOB_1, 0)));
     assert_eq!(harness.manager.jobs[task_in(JOB_1, 0)].attempt_count, 1);
-    assert_eq!(harness.assignments().len(), 1, "the large task has both cores");
-    harness.complete(WORKER_1, attempt(2));
-    assert_eq!(harness.assigned_tasks()[..2], [task_in(JOB_2, 0), task_in(JOB_2, 1)]);
+    assert_eq!(harness.assignments().len(), 1, "a queued task could overtake the large one while that fetches inputs");
+    harness.start(WORKER_1, attempt(2));
+    assert!(harness.has_sent(&ToAgent::LimitSlots { max_slots: Some(1) }), "queued tasks must wait for a core");
+    assert!(harness.complete(WORKER_1, attempt(2)).has_sent(&ToAgent::LimitSlots { max_slots: None }));
 }
 
 #[test]
@@ -206,4 +214,44 @@ fn tasks_are_not_recalled_endlessly_for_unsuitable_idle_host() {
         pending_effects.extend(harness.receive(worker, reply).effects.drain(..));
     }
     panic!("tasks keep moving between the two workers");
+}
+
+#[test]
+fn tasks_leave_cores_to_service_but_keep_one_slot() {
+    for (service_cpus, expected_slots) in [(2, 2), (4, 1)] {
+        let mut harness = ManagerHarness::new();
+        harness.submit_all(vec![service_requesting(service_cpus), test_job(TaskCount(9))]).join(WORKER_1, SlotCount(4));
+        assert!(harness.has_sent(&ToAgent::LimitSlots { max_slots: Some(expected_slots) }));
+    }
+}
+
+#[test]
+fn service_waits_for_task_that_cannot_run_beside_it() {
+    let user = JobSpec { dependencies: vec![after_job(JOB_0), after_job(JOB_1)], ..test_job(TaskCount(1)) };
+    let mut harness = ManagerHarness::new();
+    harness.submit_all(vec![service_requesting(2), job_requesting(TaskCount(1), cpus(4)), user]);
+    assert_eq!(harness.join(WORKER_1, SlotCount(4)).assigned_tasks(), [task_in(JOB_1, 0)]);
+    assert_eq!(harness.complete(WORKER_1, attempt(1)).assigned_tasks(), [task(0)]);
+}
+
+#[test]
+fn wait_reason_names_services_that_hold_resources() {
+    let mut harness = ManagerHarness::new();
+    harness.submit_all(vec![service_requesting(2), test_job(TaskCount(1))]).join(WORKER_1, SlotCount(4));
+    harness.submit(job_requesting(TaskCount(1), cpus(4)));
+    let expected = "task 1 of job (4 cores) fits on no host while the services are running";
+    assert_eq!(harness.manager.wait_reasons(), [expected]);
+}
+
+#[test]
+fn worker_gets_no_tasks_before_its_gpus_are_known() {
+    let gpu_job =
+        job_requesting(TaskCount(2), ResourceRequest { gpu_thousandths: 1_000, ..ResourceRequest::default() });
+    let mut harness = ManagerHarness::new();
+    assert_eq!(
+        harness.submit_all(vec![test_job(TaskCount(9)), gpu_job]).join(WORKER_1, SlotCount(2)).assigned_tasks(),
+        []
+    );
+    harness.receive(WORKER_1, ToManager::Gpus(GpuStatus { total: 1, occupied: 0, reason: String::new() }));
+    assert_eq!(harness.assigned_tasks(), [task_in(JOB_1, 0), task(0)]);
 }

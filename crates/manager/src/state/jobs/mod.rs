@@ -98,6 +98,7 @@ pub(crate) struct JobTable {
     open_job_count: usize,
     /// Number of jobs that await their rows.
     unread_job_count: usize,
+    requests_gpus: bool,
     /// The smallest memory per slot that any job requires.
     min_slot_memory_bytes: Option<u64>,
     /// Number of jobs for each value of [`TaskDurations::queue_depth`]. Only the largest key is used, so jobs that
@@ -126,6 +127,7 @@ impl JobTable {
         let job = JobId(self.jobs.len() as u32);
         self.open_job_count += 1;
         self.unread_job_count += usize::from(spec.awaits_rows);
+        self.requests_gpus |= spec.request.gpu_thousandths > 0;
         let joins = std::mem::take(&mut spec.joins);
         self.min_slot_memory_bytes = Some(self.min_slot_memory_bytes.unwrap_or(u64::MAX).min(spec.slot_memory_bytes));
         for (dependency_index, dependency) in spec.dependencies.iter().enumerate() {
@@ -421,6 +423,11 @@ impl JobTable {
 
     pub(crate) fn commits(&self) -> &BTreeMap<TaskId, AcceptedResult> {
         &self.commits
+    }
+
+    /// Returns true if any job requests GPUs.
+    pub(crate) fn requests_gpus(&self) -> bool {
+        self.requests_gpus
     }
 
     /// Returns the smallest memory per slot that any job requires.

@@ -10,10 +10,11 @@ use std::ops::Index;
 use std::time::Duration;
 
 use titan_proto::id::{AttemptId, JobId};
-use titan_proto::message::{GpuStatus, MAX_REASON_CHARS};
+use titan_proto::message::{GpuStatus, MAX_REASON_CHARS, ToAgent};
 use titan_proto::time::Timestamp;
 
 use crate::config::ManagerConfig;
+use crate::effect::ManagerEffect;
 use crate::event::WorkerId;
 use crate::policy::{Placement, RATIO_FRACTION_BITS, WorkerRank, fixed_point_ratio};
 use crate::worker::{AssignedAttempt, Liveness, Worker, WorkerLoad};
@@ -169,6 +170,17 @@ impl WorkerTable {
 
     pub(crate) fn set_usable_slots(&mut self, id: WorkerId, usable_slots: u32) {
         self.update(id, |worker| worker.usable_slots = usable_slots);
+    }
+
+    /// Tells an agent, which counts only slots, how many of them have a core. It needs a limit only for queued attempts.
+    pub(crate) fn update_slot_limit(&mut self, id: WorkerId, effects: &mut Vec<ManagerEffect>) {
+        let Some(worker) = self.workers.get_mut(&id) else { return };
+        let needs_limit = worker.active_slots() < worker.usable_slots && worker.queue_len() > 0;
+        let max_slots = needs_limit.then(|| worker.active_slots());
+        if max_slots != worker.sent_max_slots {
+            worker.sent_max_slots = max_slots;
+            effects.push(ManagerEffect::Send { worker: id, message: ToAgent::LimitSlots { max_slots } });
+        }
     }
 
     pub(crate) fn mark_exiting(&mut self, id: WorkerId) {

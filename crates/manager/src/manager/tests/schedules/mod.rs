@@ -49,6 +49,23 @@ fn scarce_resources_are_used_throughout_in_either_order_of_jobs() {
 }
 
 #[test]
+fn large_tasks_use_special_host_only_if_they_are_the_bottleneck() {
+    let labeled = MixHost { has_label: true, ..host(6) };
+    for hosts in [[labeled, host(6)], [host(6), labeled]] {
+        for (large_count, labeled_count) in [(6, 36), (12, 12)] {
+            let mix = Mix::on(&hosts).with(MixJob { cpus: 4, ..job(large_count) });
+            assert_near(6, &mix.with(MixJob { needs_label: true, ..job(labeled_count) }), makespan_ms);
+        }
+    }
+}
+
+#[test]
+fn job_limited_by_cores_runs_beside_job_limited_by_memory() {
+    let mix = Mix::on(&[MixHost { memory_gib: 16, ..host(8) }]).with(MixJob { cpus: 4, memory_gib: 1, ..job(6) });
+    assert_near(6, &mix.with(MixJob { memory_gib: 5, ..job(18) }), makespan_ms);
+}
+
+#[test]
 fn two_scarce_resources_share_one_host() {
     let mix = Mix::on(&[host(4)]).with(job(20)).with(MixJob { devices: 1, ..job(10) });
     assert_near(10, &mix.with(MixJob { memory_gib: 3, ..job(10) }), makespan_ms);
@@ -168,6 +185,13 @@ fn pipeline_overlaps_round_trips_and_uploads_with_running_tasks() {
             "{makespan_ms} ms with {latency_ms} ms of latency and {upload_ms} ms per upload"
         );
     }
+}
+
+#[test]
+fn distant_host_queues_short_tasks_beside_large_one() {
+    let mix = Mix::on(&[host(4)]).with(MixJob { cpus: 2, durations_ms: vec![6_000], ..job(0) });
+    let mix = Mix { latency_ms: 150, ..mix.with(MixJob { durations_ms: vec![50; 200], ..job(0) }) };
+    assert_eq!(makespan_ms(&run(&mix)), 6_150);
 }
 
 #[test]

@@ -23,6 +23,7 @@ enum Event {
 enum WorkerEvent {
     Start(AttemptId, TaskId),
     Recall(AttemptId),
+    LimitSlots(Option<u32>),
     InputsFetched,
     Exited(AttemptId),
 }
@@ -33,6 +34,7 @@ struct VirtualWorker {
     /// Each attempt's task, and the time at which its inputs arrive.
     queued: BTreeMap<AttemptId, (TaskId, u64)>,
     running: BTreeMap<AttemptId, TaskId>,
+    max_slots: Option<u32>,
 }
 
 struct MixRun<'a> {
@@ -118,6 +120,7 @@ impl MixRun<'_> {
                 let event = match message {
                     ToAgent::Start { attempt, task, .. } => WorkerEvent::Start(attempt, task),
                     ToAgent::Recall { attempt } => WorkerEvent::Recall(attempt),
+                    ToAgent::LimitSlots { max_slots } => WorkerEvent::LimitSlots(max_slots),
                     _ => continue,
                 };
                 self.push(self.mix.latency_ms, Event::Worker(worker, event));
@@ -146,6 +149,7 @@ impl MixRun<'_> {
                 let outcome = AttemptOutcome::Completed(ResultSummary { run_time_us, ..RESULT_SUMMARY });
                 self.send(id, ToManager::Finished { attempt, outcome, process: None });
             }
+            WorkerEvent::LimitSlots(max_slots) => worker.max_slots = max_slots,
             WorkerEvent::InputsFetched => {}
         }
         self.start_attempts(id);
@@ -153,7 +157,8 @@ impl MixRun<'_> {
 
     fn start_attempts(&mut self, id: WorkerId) {
         let (mix, host) = (self.mix, id.0 as usize);
-        while self.workers[host].running.len() < mix.hosts[host].cores as usize {
+        while self.workers[host].running.len() < self.workers[host].max_slots.unwrap_or(mix.hosts[host].cores) as usize
+        {
             let worker = &mut self.workers[host];
             let Some(entry) = worker.queued.first_entry().filter(|entry| entry.get().1 <= self.now_ms) else { return };
             let (attempt, (task, _)) = entry.remove_entry();
