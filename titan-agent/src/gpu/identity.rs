@@ -23,7 +23,9 @@ impl GpuIdentity {
         let container = std::fs::metadata("/dev").map_or(0, |metadata| metadata.dev());
         let slurm_vars = ["SLURM_STEP_GPUS", "SLURM_JOB_GPUS", "SLURM_JOB_ID"];
         let allocation = slurm_vars.into_iter().find_map(|name| std::env::var(name).ok()).unwrap_or_default();
-        Self(format!("{container}/{allocation}/{selector}"))
+        // Several nodes may share one machine, or the directory of the locks.
+        let node = std::env::var("SLURMD_NODENAME").unwrap_or_default();
+        Self(format!("{container}/{node}/{allocation}/{selector}"))
     }
 
     pub(super) fn as_str(&self) -> &str {
