@@ -52,8 +52,8 @@
 //! A batch is stored as JSON instead of as command-line arguments, so that options can change between releases. New
 //! fields have defaults. On resume, tasks are regenerated from the JSON and checked against a hash in the journal.
 //!
-//! The current batch format is 5. The CLI converts batches in format 1, and [`specification`] migrates format 2.
-//! Formats 4 and 5 each add kinds of journal entries. A Raft leader omits those entries for a batch of an earlier
+//! The current batch format is 6. The CLI converts batches in format 1, and [`specification`] migrates format 2.
+//! Formats 4 to 6 each add kinds of journal entries. A Raft leader omits those entries for a batch of an earlier
 //! format, because the other replicas may not understand them.
 
 #![forbid(unsafe_code)]

@@ -1,7 +1,7 @@
 //! Decides which queued task starts next, and on which worker.
 //!
 //! The scheduler reads a [`SchedulerView`] and returns [`Decision`]s, which the manager carries out. It knows nothing
-//! of failures, services or recovery: [`Eligibility`] tells it which tasks and workers it may use.
+//! of failures, services or recovery: [`Eligibility`] determines which tasks and workers it may use.
 //!
 //! - [`estimates`]: how long each job takes, and how many of its tasks the cluster can run at once.
 //! - [`ranking`]: the order of the jobs, which follows from those estimates.
