@@ -14,7 +14,7 @@ tasks = {}
 for script, name, cores, dependency in mix["tasks"]:
     dependencies = [tasks[dependency]] if dependency else []
     tasks[name] = job.program(["sh", "-c", script], deps=dependencies, resources=ResourceRequest(cpus=cores))
-with LocalCluster(Path.cwd() / "server") as cluster:
+with LocalCluster(str(Path.cwd())) as cluster:
     for cores in mix["hosts"]:
         cluster.start_worker(WorkerConfig(cores=cores))
     client = cluster.client()
