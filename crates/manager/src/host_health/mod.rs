@@ -148,11 +148,13 @@ impl HostHealth {
 
 /// Queries.
 impl HostHealth {
+    /// Returns false if no job needs its hosts evaluated.
+    pub(crate) fn may_have_failing_hosts(&self) -> bool {
+        !self.quarantine_duration.is_zero() && !self.evidence.jobs_to_evaluate().is_empty()
+    }
+
     /// Returns how the jobs should change their usage of failing hosts.
     pub(crate) fn usage_changes(&self, cluster: ClusterView<'_>) -> Vec<UsageChange> {
-        if self.quarantine_duration.is_zero() {
-            return Vec::new();
-        }
         let jobs = self.evidence.jobs_to_evaluate().iter().filter(|job| cluster.jobs.get(**job).is_some());
         jobs.flat_map(|job| failing_hosts::evaluate(*job, &self.evidence, cluster)).collect()
     }

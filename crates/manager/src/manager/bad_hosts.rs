@@ -8,7 +8,7 @@ use crate::host_health::UsageChange;
 impl Manager {
     /// Revises the usage of all failing hosts.
     pub(super) fn evaluate_failing_hosts(&mut self) {
-        if self.is_stopping() {
+        if !self.host_health.may_have_failing_hosts() || self.is_stopping() {
             return;
         }
         self.host_health.prune(&self.jobs);

@@ -26,6 +26,9 @@ use crate::worker::Worker;
 impl<E: Eligibility> Planner<'_, E> {
     /// Returns the decisions that cancel or reduce the reservations that their tasks can no longer use.
     pub(crate) fn obsolete_reservations(&self) -> Vec<Decision> {
+        if self.scheduler.reservations.is_empty() {
+            return Vec::new();
+        }
         let mut decisions = Vec::new();
         let mut unreserved_counts: BTreeMap<QueueEntry, usize> = BTreeMap::new();
         for (id, reservation @ Reservation { entry, request, .. }) in self.scheduler.reservations.iter() {

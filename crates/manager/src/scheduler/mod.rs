@@ -124,6 +124,9 @@ impl Scheduler {
     }
 
     pub(crate) fn expire_commit_waits(&mut self, jobs: &JobTable, now: Timestamp) {
+        if self.commit_waits.is_empty() {
+            return;
+        }
         for waits in self.commit_waits.values_mut() {
             waits.retain(|(task, deadline)| now < *deadline && jobs.commits().contains_key(task));
         }

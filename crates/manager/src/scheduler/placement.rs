@@ -87,10 +87,10 @@ impl<'a, E: Eligibility> Planner<'a, E> {
 
     /// Returns the best worker for a task. The worker may queue up to `max_queued` attempts beyond its slots.
     fn find_worker(&self, task: TaskId, max_queued: u32) -> Option<WorkerId> {
-        let mut workers = self.workers_with_room(task, max_queued).peekable();
-        workers.peek()?;
         let is_suitable = self.eligibility.worker_filter(task);
-        let mut candidates = workers.filter(|(id, worker)| is_suitable(worker) && self.may_backfill(task, *id));
+        let mut candidates = self
+            .workers_with_room(task, max_queued)
+            .filter(|(id, worker)| is_suitable(worker) && self.may_backfill(task, *id));
         if let Some(preference) = self.view.locality.get(task) {
             // A free slot comes first. Otherwise a recalled attempt would return to the queue that it came from.
             let rank = |worker: &Worker| (worker.free_slots() == 0, preference.extra_bytes(worker.host));

@@ -22,6 +22,10 @@ pub(crate) struct Reservation {
 pub(super) struct ReservationTable(BTreeMap<WorkerId, Vec<Reservation>>);
 
 impl ReservationTable {
+    pub(super) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
     pub(super) fn iter(&self) -> impl Iterator<Item = (WorkerId, &Reservation)> {
         self.0.iter().flat_map(|(worker, reservations)| reservations.iter().map(|reservation| (*worker, reservation)))
     }

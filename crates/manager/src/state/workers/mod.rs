@@ -234,8 +234,14 @@ impl WorkerTable {
         // policies, `start` is the lowest possible key.
         let next_id = self.last_picked.map_or(WorkerId(0), |last_picked| WorkerId(last_picked.0 + 1));
         let start = (WorkerSortKey::HasFreeSlot(WorkerRank::MIN), next_id);
-        let entries = self.placement_order.range(start..MIN_FULL_KEY).chain(self.placement_order.range(..start));
-        entries.map(|(_, id)| (*id, &self.workers[id]))
+        // Usually all workers are busy, and this runs several times per task.
+        let (later, earlier) = match self.placement_order.first() {
+            Some(first) if *first < MIN_FULL_KEY => {
+                (self.placement_order.range(start..MIN_FULL_KEY), self.placement_order.range(..start))
+            }
+            _ => Default::default(),
+        };
+        later.chain(earlier).map(|(_, id)| (*id, &self.workers[id]))
     }
 
     /// Records that a worker was chosen for a task.
