@@ -2,7 +2,8 @@
 //!
 //! When the manager's machine sleeps or loses its network, all hosts fall silent together, but they time out and return
 //! one by one. The silence of a host therefore proves nothing while no other host responds either, nor for
-//! [`crate::ManagerConfig::unhealthy_after`] after the first one is back. During that time, its tasks do not run again.
+//! [`crate::ManagerConfig::unhealthy_after`] after the first one is back. Its tasks do not run again until a launch
+//! there has failed after that time.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -13,6 +14,10 @@ use super::Manager;
 use crate::event::HostId;
 use crate::state::fencing::AwaitedAgent;
 use crate::state::hosts::HostAvailability;
+
+/// Time within which the next launch on a disconnected host has succeeded or failed. It covers the longest pause between
+/// launches. The limit matters only for a host that is not launched again.
+const MAX_RELAUNCH_WAIT: Duration = Duration::from_secs(120);
 
 impl Manager {
     /// Returns true if all hosts have been silent for so long that the manager is probably cut off. This is the case
@@ -62,12 +67,13 @@ impl Manager {
         if has_other_workers || !released_tasks.is_empty() || !held_tasks.is_empty() {
             self.lost_attempts.expect_hosts_until(self.now + self.config.unhealthy_after);
         }
+        // A host's next launch may be some time away. Its failure ends the wait.
+        let max_wait = self.config.unhealthy_after + MAX_RELAUNCH_WAIT;
         for (host, tasks) in held_tasks {
-            self.hold_for_returning_host(host, tasks, Duration::ZERO);
+            self.hold_for_returning_host(host, tasks, max_wait);
         }
         for (host, tasks) in released_tasks {
-            // The host's next launch may be some time away. Its failure ends the wait.
-            self.hold_for_returning_host(host, tasks, self.config.lease);
+            self.hold_for_returning_host(host, tasks, max_wait.max(self.config.lease));
         }
     }
 

@@ -64,6 +64,19 @@ fn task_waits_for_its_host_after_a_network_outage() {
 }
 
 #[test]
+fn task_waits_for_a_late_launch_on_its_host() {
+    for duration in (65..100).step_by(5).map(secs) {
+        let mut harness = start_task(RerunPolicy::Lost, Duration::ZERO);
+        harness.advance_with_failed_launches(&[], duration);
+        harness.join_with(WorkerBuilder::new(WORKER_3, SlotCount(2)).on_host(HOST_2).with_clean_host());
+        // This launch started during the outage.
+        harness.fail_launch(HOST_1);
+        assert!(!harness.advance_with_heartbeats(&[WORKER_3], secs(90)).has_rerun(), "{duration:?}");
+        assert!(harness.fail_launch(HOST_1).has_rerun(), "{duration:?}");
+    }
+}
+
+#[test]
 fn task_waits_for_its_host_after_a_sleep() {
     let sleeps: [fn(&mut ManagerHarness) -> &mut ManagerHarness; 2] = [
         |harness| harness.handle(ManagerEvent::Slept { duration: secs(3600) }),
