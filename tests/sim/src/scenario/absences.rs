@@ -38,7 +38,8 @@ impl SimScenario {
     /// executions to run in one slot.
     pub(crate) fn time_for_long_tasks(&self) -> Duration {
         let long_tasks = self.jobs.iter().flat_map(|job| &job.tasks).filter(|task| task.duration > self.lease);
-        let run_time: Duration = long_tasks.map(|task| task.duration * (task.failure_count + 1)).sum();
+        let run_time: Duration =
+            long_tasks.map(|task| task.duration * (task.failure_count + task.memory_kill_count() + 1)).sum();
         self.max_lease.map_or(Duration::ZERO, |max_lease| max_lease * 3 + run_time)
     }
 

@@ -8,7 +8,7 @@ use titan_proto::id::{JobId, TaskId};
 use titan_random::SeededRng;
 use titan_spec::batch::Job;
 
-use super::{JobKind, SimScenario};
+use super::{JobKind, SimScenario, TaskPlan};
 
 pub(crate) const HOST_CORES: u32 = 4;
 pub(crate) const HOST_MEMORY_BYTES: u64 = 8 << 30;
@@ -24,6 +24,13 @@ pub(crate) enum LimitPlan {
     ByValue,
     /// The first size and the timeout come from the task's number, as do the cores in a small job.
     ByNumber,
+}
+
+impl TaskPlan {
+    /// Returns how often the task is killed before its memory is large enough.
+    pub(super) fn memory_kill_count(&self) -> u32 {
+        MEMORY_SIZES_BYTES.iter().filter(|bytes| **bytes < self.memory_bytes).count() as u32
+    }
 }
 
 impl SimScenario {
