@@ -65,6 +65,15 @@ fn memory_grows_without_retries_and_survives_resume() {
 }
 
 #[test]
+fn peak_memory_of_killed_task_includes_its_children() {
+    let env = TestEnv::new();
+    env.write("hungry", HUNGRY_SCRIPT);
+    env.run_sh("$titan map --memory 25M -s 'sh hungry {}; true' ::: file").assert_exit_code(1);
+    let peak_bytes = env.run_titan("tasks --json").single_json_object()["max_rss"].as_u64().unwrap();
+    assert!(peak_bytes >= 25_000_000, "{peak_bytes}");
+}
+
+#[test]
 fn memory_grows_in_detached_batch() {
     let env = TestEnv::new();
     write_shell_cluster(&env, &["a"], 1);

@@ -18,7 +18,8 @@
 //! - [`setup`]: runs a job's setup script; [`health_check`]: readiness and liveness checks for replicas.
 //! - [`checkpoint`]: restores and saves checkpoints; [`task_dir`]: prepares and cleans up the task directory;
 //!   [`output_files`]: sends a task's output files.
-//! - [`outcome`]: determines an attempt's outcome; [`run`]: supervises an attempt from spawn to exit.
+//! - [`outcome`]: determines an attempt's outcome; [`memory`]: enforces its memory limit;
+//!   [`run`]: supervises an attempt from spawn to exit.
 //! - This module: [`CommandExecutor`], which holds the jobs and the threads that run their attempts.
 
 mod attempt;
@@ -30,6 +31,7 @@ mod health_check;
 mod host_context;
 mod interpreter;
 mod leftovers;
+mod memory;
 mod oom;
 mod outcome;
 mod output_files;

@@ -66,12 +66,17 @@ pub(super) fn determine_outcome(
     let (size_bytes, crc) = attempt.sink.length_and_crc();
     let run_time_us = saturating_micros(wall_time);
     let result_summary = ResultSummary { size_bytes, crc, run_time_us };
+    // The exit status omits the children that were killed together with their parent.
+    let measured_bytes = match termination {
+        Some(TerminationReason::MemoryLimitExceeded { used_bytes }) => *used_bytes,
+        _ => 0,
+    };
     let process_exit = exit_info.as_ref().map(|exit_info| ProcessExit {
         exit_code: exit_info.status.code(),
         signal: exit_info.status.signal(),
         wall_us: run_time_us,
         cpu_us: saturating_micros(exit_info.cpu_time),
-        max_rss_bytes: exit_info.max_rss_bytes,
+        max_rss_bytes: exit_info.max_rss_bytes.max(measured_bytes),
     });
     let task_failure =
         |reason: String| AttemptOutcome::Failed { reason, cause: FailureCause::Task, result: Some(result_summary) };

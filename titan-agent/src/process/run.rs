@@ -13,9 +13,7 @@ use std::time::{Duration, Instant};
 
 use rustix::io::{ioctl_fionread, read, retry_on_intr};
 use rustix::process::Signal;
-use titan_platform::OomScope;
-use titan_platform::cgroup::TaskCgroup;
-use titan_platform::spawn::{ExitInfo, ProgramSpec, SpawnedProcess};
+use titan_platform::spawn::{ProgramSpec, SpawnedProcess};
 use titan_proto::capture::CaptureChannel;
 use titan_proto::command::PROJECT_DIR_ENV;
 use titan_proto::message::{AttemptOutcome, FailureCause, ToManager};
@@ -26,7 +24,8 @@ use super::checkpoint::CheckpointThread;
 use super::disk_space::DiskSpaceWatch;
 use super::health_check::HealthCheckThread;
 use super::leftovers::GracePeriod;
-use super::outcome::{CommandRunSummary, TerminationReason, determine_outcome, shares_agents_signal, was_killed_by};
+use super::memory::{self, MemoryWatch};
+use super::outcome::{CommandRunSummary, TerminationReason, determine_outcome, shares_agents_signal};
 use super::output_files::{self, SendOutputsError};
 use super::output_sink::MAX_CHUNK_BYTES;
 use super::service::ServiceReplica;
@@ -42,14 +41,7 @@ use crate::poll::wait_readable;
 use crate::suspension::SuspendAwareStopwatch;
 
 /// Polling interval for conditions that no file descriptor signals, such as memory usage.
-///
-/// Without cgroups, memory usage has to be polled, because an rlimit would restrict virtual address space rather than
-/// resident memory.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// The minimum pause after a memory measurement, as a multiple of its duration. Measuring many gigabytes of shared
-/// memory would otherwise occupy a core.
-const MEMORY_PAUSE_FACTOR: u32 = 10;
-const MAX_MEMORY_PAUSE: Duration = Duration::from_secs(2);
 /// Polling interval while output that spilled to disk is waiting to be forwarded.
 const BACKLOG_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// How long to pause reading after one output pipe closes. A process that closes a pipe is usually exiting, and its
@@ -119,8 +111,7 @@ struct RunningCommand {
     pipe_just_closed: bool,
     tree: TaskProcessTree,
     started: Instant,
-    /// The earliest time at which the memory usage is measured again.
-    next_memory_check: Instant,
+    memory: MemoryWatch,
     /// The task's working directory, or `None` if it inherits the agent's.
     working_dir: Option<PathBuf>,
     /// A termination request that has not been acted on yet.
@@ -199,7 +190,7 @@ fn start_command(
         pipe_just_closed: false,
         tree,
         started: Instant::now(),
-        next_memory_check: Instant::now(),
+        memory: MemoryWatch::default(),
         working_dir,
         requested_termination,
         checkpoint_thread,
@@ -284,7 +275,7 @@ impl RunningCommand {
         let is_interrupted = attempt.stop_handle.is_interrupted()
             || (termination.is_none() && shares_agents_signal(attempt, exit_info.as_ref()));
         termination = if is_interrupted { Some(TerminationReason::Cancelled) } else { termination };
-        termination = termination.or_else(|| self.detect_oom_kill(attempt, exit_info.as_ref()));
+        termination = termination.or_else(|| memory::detect_oom_kill(attempt, &self.tree, exit_info.as_ref()));
         termination = termination
             .or_else(|| Some(TerminationReason::IoFailed { message: self.stdin_writer.as_ref()?.error_message()? }));
         let has_succeeded = match &termination {
@@ -337,23 +328,6 @@ impl RunningCommand {
         )
     }
 
-    /// Returns a termination reason if the out-of-memory (OOM) killer killed the task, either because the task exceeded
-    /// its own limit or because the host ran out of memory.
-    fn detect_oom_kill(&self, attempt: &CommandAttempt, exit_info: Option<&ExitInfo>) -> Option<TerminationReason> {
-        match self.tree.cgroup.as_ref().map(TaskCgroup::oom_scope) {
-            Some(Some(OomScope::Task)) => {
-                Some(TerminationReason::MemoryLimitExceeded { used_bytes: attempt.job.spec.memory_bytes })
-            }
-            Some(Some(OomScope::Machine)) => Some(TerminationReason::HostOutOfMemory),
-            // The task's cgroup recorded no OOM kill.
-            Some(None) => None,
-            // Without a cgroup, infer an OOM kill from the exit status and the host's OOM kill counter.
-            None => (exit_info.is_some_and(|exit_info| was_killed_by(Signal::KILL, exit_info))
-                && attempt.host.resources.oom_detector.poll_recent_kill())
-            .then_some(TerminationReason::HostOutOfMemory),
-        }
-    }
-
     /// Returns true if all processes of the task have exited. Must be called after the root process has exited.
     ///
     /// If `allow_grace_period` is set, waits briefly for leftover processes and captures their output.
@@ -395,7 +369,7 @@ impl RunningCommand {
             false => Duration::ZERO,
             // Wake up regularly to forward spilled output as capacity becomes available.
             true if !attempt.sink.is_flushed() => time_left.min(BACKLOG_POLL_INTERVAL),
-            true if self.needs_memory_polling(attempt) => time_left.min(POLL_INTERVAL),
+            true if memory::needs_polling(attempt, &self.tree) => time_left.min(POLL_INTERVAL),
             true => time_left,
         };
         let (should_read, timeout) = match std::mem::take(&mut self.pipe_just_closed) {
@@ -432,19 +406,7 @@ impl RunningCommand {
         if let Some((_, termination)) = deadline.filter(|(deadline, _)| now >= *deadline) {
             return Some(termination.clone());
         }
-        if !self.needs_memory_polling(attempt) || now < self.next_memory_check {
-            return None;
-        }
-        let measurement = self.tree.processes.memory_above(attempt.job.spec.memory_bytes);
-        self.next_memory_check = Instant::now() + (now.elapsed() * MEMORY_PAUSE_FACTOR).min(MAX_MEMORY_PAUSE);
-        let used_bytes =
-            measurement.inspect_err(|error| attempt.warn(format!("memory limits are not enforced: {error}"))).ok()?;
-        used_bytes.map(|used_bytes| TerminationReason::MemoryLimitExceeded { used_bytes })
-    }
-
-    /// Returns true if the task has a memory limit that no cgroup enforces.
-    fn needs_memory_polling(&self, attempt: &CommandAttempt) -> bool {
-        attempt.job.spec.memory_bytes > 0 && self.tree.cgroup.is_none()
+        self.memory.check(attempt, &mut self.tree, now)
     }
 
     /// Reads the data that is currently buffered in the pipes, ignoring anything that leftover processes write later.
