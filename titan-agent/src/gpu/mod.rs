@@ -296,7 +296,10 @@ impl GpuSnapshot {
     /// Describes the use of a device by processes outside the agent. They do not count on a device of the enclosing
     /// task, because that task may be using it, and so may those that share it.
     fn outside_use(&self, gpu: &AllowedGpu) -> Option<&str> {
-        self.occupancy_reasons.get(&gpu.identity).filter(|_| gpu.enclosing_scope.is_none()).map(String::as_str)
+        if gpu.enclosing_scope.is_some() {
+            return None;
+        }
+        self.occupancy_reasons.get(&gpu.identity).map(String::as_str)
     }
 
     /// Describes why a device is occupied, if it is.

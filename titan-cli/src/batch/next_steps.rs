@@ -97,7 +97,7 @@ impl FinalReport<'_> {
         let rows_with = |kind: FailureKind| {
             self.presenter.progress.failure_examples.of_kind(kind).into_iter().filter_map(|example| {
                 let job = self.presenter.batch.jobs.get(example.job.0 as usize)?;
-                row_limits(job, &example).filter(|_| !job.limits.is_empty())
+                if job.limits.is_empty() { None } else { row_limits(job, &example) }
             })
         };
         let row_timeouts = rows_with(FailureKind::TimedOut).map(|row| Duration::from_millis(row.timeout_ms));
