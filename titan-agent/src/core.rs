@@ -23,7 +23,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use titan_proto::id::{AttemptId, JobId, TaskId};
-use titan_proto::message::{AttemptOutcome, JobPayload, MAX_SLOTS, SessionConfig, TaskPayload, ToAgent, ToManager};
+use titan_proto::message::{
+    AttemptOutcome, JobPayload, MAX_SLOTS, SessionConfig, SlotLimit, TaskPayload, ToAgent, ToManager,
+};
 use titan_proto::service::ServiceEndpoint;
 use titan_proto::time::Timestamp;
 
@@ -107,8 +109,8 @@ pub struct Agent {
     slots: u32,
     /// Number of slots that the host's resource limits currently allow the agent to use.
     capacity: u32,
-    /// Set while some slots have no core, because attempts have reserved several.
-    max_slots: Option<u32>,
+    /// Set while the queue may use only some of the slots.
+    slot_limit: Option<SlotLimit>,
     /// Zero means that the lease does not expire.
     configured_lease: Duration,
     /// The latest grant of any manager. It applies if it is longer than `configured_lease`.
@@ -270,7 +272,7 @@ impl Agent {
             }
             ToAgent::Retire { attempt } => self.on_retire(attempt, effects),
             ToAgent::SetSlots { slots } => self.on_set_slots(slots, effects),
-            ToAgent::LimitSlots { max_slots } => self.max_slots = max_slots,
+            ToAgent::LimitSlots(limit) => self.set_slot_limit(limit),
             ToAgent::SetLease { lease_ms } => {
                 self.granted_lease = Duration::from_millis(lease_ms);
                 effects.push(AgentEffect::Send(ToManager::LeaseSet));
@@ -292,7 +294,7 @@ impl Agent {
     fn on_configure(&mut self, config: SessionConfig, effects: &mut Vec<AgentEffect>) {
         self.slots = config.slots.clamp(1, MAX_SLOTS);
         self.capacity = self.slots;
-        self.max_slots = None;
+        self.slot_limit = None;
         self.configured_lease = Duration::from_millis(config.lease_ms);
         self.exits_on_disconnect = config.exits_on_disconnect;
         effects.push(AgentEffect::Configure(SessionConfig { slots: self.slots, ..config }));
@@ -334,7 +336,7 @@ impl Agent {
                 self.holding_inputs.insert(queued.attempt);
                 queued.waits_for_inputs = true;
             }
-            self.queue.push_back(queued);
+            self.enqueue(queued);
             return;
         };
         self.exit(AgentExitReason::Protocol { reason: protocol_error }, effects);

@@ -7,6 +7,8 @@
 
 #![expect(missing_docs, reason = "self-explanatory fields are not documented")]
 
+use std::collections::BTreeSet;
+
 use serde::{Deserialize, Serialize};
 
 use crate::command::{AttemptLimits, CommandJob, CommandTask, ProcessExit};
@@ -78,9 +80,17 @@ pub enum ToAgent {
     /// Defines a file set by a blob that holds its encoded entries, in place of [`ToAgent::Files`]. A long list thus
     /// passes through the host's cache like a file. Since version 10.
     FileList { set: FileSetId, list: FileListBlob },
-    /// Limits how many slots may be in use, because some attempts have reserved the cores of the others. `None` and
-    /// [`ToAgent::Configure`] remove the limit. Since version 11.
-    LimitSlots { max_slots: Option<u32> },
+    /// Keeps queued attempts out of some slots. `None` and [`ToAgent::Configure`] remove the limit. Since version 11.
+    LimitSlots(Option<SlotLimit>),
+}
+
+/// Divides an agent's slots between its queue and the attempts that need more than a slot.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SlotLimit {
+    /// Maximum number of running attempts that are not in `dedicated_attempts`.
+    pub shared_slots: u32,
+    /// The attempts that have resources of their own. They overtake the queue.
+    pub dedicated_attempts: BTreeSet<AttemptId>,
 }
 
 /// An attempt that an agent still holds from a previous manager, because it is running or its outcome is

@@ -12,8 +12,10 @@ pub(crate) const UNITS_PER_GPU: u64 = 1 << 30;
 /// The resources that a worker's attempts use.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct ResourceUsage {
-    /// Number of attempts that occupy a slot or wait for one.
+    /// Number of occupied slots.
     pub(crate) slots: u32,
+    /// Number of those slots whose attempts [need only a slot](ResourceRequest::needs_only_slot).
+    pub(crate) shared_slots: u32,
     /// Sum of the requested cores. An attempt that occupies a slot counts as at least one core.
     pub(crate) cores: u32,
     pub(crate) memory_bytes: u64,
@@ -21,8 +23,6 @@ pub(crate) struct ResourceUsage {
     pub(crate) resources: BTreeMap<String, u32>,
     /// GPUs in use, in fixed point with [`UNITS_PER_GPU`].
     pub(crate) gpu_units: u64,
-    /// Number of attempts for which [`ResourceRequest::needs_extra_resources`] is true.
-    pub(crate) extra_resource_attempt_count: u32,
     /// Number of attempts that do not occupy a slot.
     pub(crate) slotless_attempt_count: u32,
 }
@@ -33,7 +33,7 @@ impl ResourceUsage {
         self.cores += request.cores();
         self.memory_bytes += request.memory_bytes;
         self.gpu_units += request.gpu_units();
-        self.extra_resource_attempt_count += u32::from(request.needs_extra_resources());
+        self.shared_slots += u32::from(request.needs_only_slot());
         self.slotless_attempt_count += u32::from(request.is_slotless);
         for (name, quantity) in request.resources.iter().filter(|(_, quantity)| **quantity > 0) {
             *self.resources.entry(name.clone()).or_default() += quantity;
@@ -45,7 +45,7 @@ impl ResourceUsage {
         self.cores -= request.cores();
         self.memory_bytes -= request.memory_bytes;
         self.gpu_units -= request.gpu_units();
-        self.extra_resource_attempt_count -= u32::from(request.needs_extra_resources());
+        self.shared_slots -= u32::from(request.needs_only_slot());
         self.slotless_attempt_count -= u32::from(request.is_slotless);
         for (name, quantity) in request.resources.iter().filter(|(_, quantity)| **quantity > 0) {
             let in_use = self.resources.get_mut(name).expect("a released resource was acquired earlier");
@@ -54,6 +54,13 @@ impl ResourceUsage {
                 self.resources.remove(name);
             }
         }
+    }
+
+    /// Changes the number of shared slots, each of which has one core.
+    pub(crate) fn set_shared_slots(&mut self, count: u32) {
+        self.slots = self.slots - self.shared_slots + count;
+        self.cores = self.cores - self.shared_slots + count;
+        self.shared_slots = count;
     }
 
     pub(crate) fn resource_quantity(&self, resource: &str) -> u32 {
@@ -80,13 +87,14 @@ impl ResourceRequest {
         }
     }
 
-    /// Returns true if the request asks for several cores, or for any memory, GPUs or custom resources. Such tasks are
-    /// never queued on a worker.
-    pub(crate) fn needs_extra_resources(&self) -> bool {
-        self.cpus > 1
-            || self.memory_bytes > 0
-            || self.gpu_thousandths > 0
-            || self.resources.values().any(|&quantity| quantity > 0)
+    /// Returns true if the request is for a slot with one core, and nothing else. Only such tasks are queued on a
+    /// worker, because its agent counts only slots.
+    pub(crate) fn needs_only_slot(&self) -> bool {
+        !self.is_slotless
+            && self.cpus <= 1
+            && self.memory_bytes == 0
+            && self.gpu_thousandths == 0
+            && self.resources.values().all(|&quantity| quantity == 0)
     }
 }
 

@@ -1,10 +1,15 @@
 //! The manager's view of a worker and its attempts.
+//!
+//! An attempt that needs only a slot runs in one of the worker's *shared slots*. When it exits, the agent starts the
+//! next attempt of its queue there, without a round trip. Every other attempt is *dedicated*: it has resources of its
+//! own, which return to the manager when it exits.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 use titan_proto::command::AttemptLimits;
 use titan_proto::id::{AttemptId, JobId, TaskId};
+use titan_proto::message::SlotLimit;
 use titan_proto::time::Timestamp;
 
 use crate::event::{HostId, ResourceRequest, WorkerCapacity, WorkerId};
@@ -32,6 +37,15 @@ pub(crate) enum Liveness {
     TimedOut,
 }
 
+/// How a worker takes a new attempt.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum StartMode {
+    /// The attempt gets resources that are free.
+    Immediate,
+    /// The attempt waits for a shared slot.
+    Queued,
+}
+
 /// A connected agent.
 #[derive(Debug)]
 pub(crate) struct Worker {
@@ -40,8 +54,8 @@ pub(crate) struct Worker {
     /// Number of tasks that the worker can currently run at once. A resource shortage can reduce it below the
     /// configured slots.
     pub(crate) usable_slots: u32,
-    /// The last [`Self::active_slots`] that the agent was sent, unless it may use all slots.
-    pub(crate) sent_max_slots: Option<u32>,
+    /// The last [`Self::slot_limit`] that the agent was sent.
+    pub(crate) sent_slot_limit: Option<SlotLimit>,
     pub(crate) liveness: Liveness,
     pub(crate) last_seen: Timestamp,
     /// The round-trip time of the worker's connection, or zero if it is short or unknown.
@@ -51,9 +65,13 @@ pub(crate) struct Worker {
     pub(crate) slot_idle_time: Option<Duration>,
     /// All attempts that the worker may still hold, including cancelled ones.
     pub(crate) attempts: BTreeSet<AttemptId>,
+    /// Those of the attempts that are dedicated.
+    pub(crate) dedicated_attempts: BTreeSet<AttemptId>,
+    /// Number of attempts that wait for a shared slot.
+    pub(crate) queue_len: u32,
     /// Number of recalls (requests to give back a queued attempt) that the worker has not answered yet.
     pub(crate) pending_recalls: u32,
-    /// Resources that the attempts use.
+    /// Resources that the attempts use, apart from the queued ones.
     pub(crate) usage: ResourceUsage,
     /// The most recently reported load.
     pub(crate) load: Option<WorkerLoad>,
@@ -82,12 +100,14 @@ impl Worker {
             usable_slots: capacity.slots,
             expires_at: capacity.allocation.as_ref().and_then(|allocation| Some(now + allocation.remaining_time?)),
             capacity,
-            sent_max_slots: None,
+            sent_slot_limit: None,
             liveness: Liveness::Healthy,
             last_seen: now,
             round_trip: Duration::ZERO,
             slot_idle_time: None,
             attempts: BTreeSet::new(),
+            dedicated_attempts: BTreeSet::new(),
+            queue_len: 0,
             pending_recalls: 0,
             usage: ResourceUsage::default(),
             load: None,
@@ -105,6 +125,45 @@ impl Worker {
         self.attempts.last().copied()
     }
 
+    pub(crate) fn add_attempt(&mut self, attempt: AttemptId, request: &ResourceRequest, mode: StartMode) {
+        self.attempts.insert(attempt);
+        if !request.needs_only_slot() {
+            self.dedicated_attempts.insert(attempt);
+        }
+        match mode {
+            StartMode::Immediate => self.usage.add(request),
+            StartMode::Queued => self.queue_len += 1,
+        }
+        // The attempts of a previous manager may exceed the slots.
+        self.set_shared_slots(self.usage.shared_slots);
+    }
+
+    pub(crate) fn remove_attempt(&mut self, attempt: AttemptId, request: &ResourceRequest) {
+        self.attempts.remove(&attempt);
+        let was_dedicated = self.dedicated_attempts.remove(&attempt);
+        if was_dedicated || self.queue_len == 0 {
+            self.usage.remove(request);
+        } else {
+            self.queue_len -= 1;
+        }
+    }
+
+    /// Gives the attempts that are not dedicated up to `max_slots` slots, and queues the rest of them.
+    pub(crate) fn set_shared_slots(&mut self, max_slots: u32) {
+        let attempt_count = self.usage.shared_slots + self.queue_len;
+        let dedicated_slots = self.usage.slots - self.usage.shared_slots;
+        let available_slots = self.slots_with_core(&self.usage).saturating_sub(dedicated_slots);
+        self.usage.set_shared_slots(max_slots.min(available_slots).min(attempt_count));
+        self.queue_len = attempt_count - self.usage.shared_slots;
+    }
+
+    /// Returns the limit that the agent needs to keep its queue in the shared slots.
+    pub(crate) fn slot_limit(&self) -> Option<SlotLimit> {
+        let shared_slots = self.usage.shared_slots;
+        let needs_limit = self.queue_len > 0 && shared_slots < self.usable_slots;
+        needs_limit.then(|| SlotLimit { shared_slots, dedicated_attempts: self.dedicated_attempts.clone() })
+    }
+
     /// Returns the number of assigned attempts that need a slot, whether running or queued.
     pub(crate) fn assigned_count(&self) -> u32 {
         self.attempts.len() as u32 - self.usage.slotless_attempt_count
@@ -117,23 +176,13 @@ impl Worker {
         self.capacity.usable_cores().saturating_sub(extra_cores).clamp(1, self.usable_slots)
     }
 
-    /// Returns the number of attempts that the worker may currently run at once.
-    pub(crate) fn active_slots(&self) -> u32 {
-        self.slots_with_core(&self.usage)
-    }
-
     pub(crate) fn free_slots(&self) -> u32 {
-        self.active_slots().saturating_sub(self.assigned_count())
-    }
-
-    /// Returns the number of attempts in excess of the active slots.
-    pub(crate) fn queue_len(&self) -> u32 {
-        self.assigned_count().saturating_sub(self.active_slots())
+        self.slots_with_core(&self.usage).saturating_sub(self.usage.slots)
     }
 
     /// Returns the number of queued attempts that are not being recalled.
     pub(crate) fn unrecalled_queue_len(&self) -> u32 {
-        self.queue_len().saturating_sub(self.pending_recalls)
+        self.queue_len.saturating_sub(self.pending_recalls)
     }
 
     /// Returns the worker's memory per slot.
@@ -141,14 +190,13 @@ impl Worker {
         self.capacity.memory_bytes / u64::from(self.capacity.slots)
     }
 
-    /// Returns true if the worker has a free slot or space in its queue.
-    ///
-    /// The queue is limited by `max_queued`, by `max_queued_per_slot`, and by the larger of [`MAX_QUEUED_ATTEMPTS`] and
-    /// the number of slots.
-    pub(crate) fn can_accept_attempt(&self, max_queued: u32, max_queued_per_slot: u32) -> bool {
-        let slots = self.active_slots();
+    /// Returns true if the worker's queue is shorter than `max_queued`, than `max_queued_per_slot` for each shared slot,
+    /// and than the larger of [`MAX_QUEUED_ATTEMPTS`] and the number of those slots.
+    pub(crate) fn has_space_in_queue(&self, max_queued: u32, max_queued_per_slot: u32) -> bool {
+        let slots = self.usage.shared_slots;
         let queue_limit = slots.saturating_mul(max_queued_per_slot).min(MAX_QUEUED_ATTEMPTS.max(slots));
-        self.assigned_count() < slots + max_queued.min(queue_limit)
+        // Adopted attempts that have exited count too, because the agent still holds them.
+        self.assigned_count() < self.usage.slots + max_queued.min(queue_limit)
     }
 
     /// Returns true if a slot and the requested resources are free under this usage.
@@ -173,13 +221,6 @@ impl Worker {
         let available_gpus = self.capacity.gpus.unwrap_or(0).saturating_sub(self.occupied_gpus.0);
         request.gpu_thousandths == 0
             || usage.gpu_units + request.gpu_units() <= UNITS_PER_GPU * u64::from(available_gpus)
-    }
-
-    /// Returns true if a task with this request may be queued on the worker. The agent starts a queued task as soon as
-    /// a slot is free, so a slot must be all that the task needs.
-    pub(crate) fn may_queue(&self, request: &ResourceRequest) -> bool {
-        // A task that requests a core is sure to find one only if no attempt holds extra resources.
-        !request.needs_extra_resources() && (request.cpus == 0 || self.usage.extra_resource_attempt_count == 0)
     }
 
     /// Returns the additional cores and bytes of memory that the worker would need to run the request now.

@@ -8,7 +8,7 @@
 use std::collections::VecDeque;
 
 use titan_proto::id::{AttemptId, TaskId};
-use titan_proto::message::{TaskPayload, ToManager};
+use titan_proto::message::{SlotLimit, TaskPayload, ToManager};
 use titan_proto::time::Timestamp;
 
 use super::{
@@ -37,7 +37,8 @@ impl Agent {
             let Some(index) = self.next_dispatchable() else { return };
             // Commands that are already waiting for a slot have priority.
             let can_start_now = self.awaiting_slot.is_empty()
-                && self.running_count() < self.concurrency_limit(&self.queue[index], burst_size);
+                && self.running_count() < self.concurrency_limit(&self.queue[index], burst_size)
+                && self.is_within_slot_limit(self.queue[index].attempt);
             if !can_start_now && !self.can_dispatch_early(&self.queue[index]) {
                 return;
             }
@@ -52,6 +53,37 @@ impl Agent {
             let reports_start = self.is_awaiting_start(attempt);
             effects.push(AgentEffect::Start { attempt, task, attempt_count, payload, reports_start });
         }
+    }
+
+    /// Adds an attempt to the queue. Dedicated attempts come first, because they do not wait for a shared slot.
+    pub(super) fn enqueue(&mut self, queued: QueuedAttempt) {
+        let index = if self.is_dedicated(queued.attempt) {
+            self.queue.partition_point(|other| self.is_dedicated(other.attempt))
+        } else {
+            self.queue.len()
+        };
+        self.queue.insert(index, queued);
+    }
+
+    pub(super) fn set_slot_limit(&mut self, limit: Option<SlotLimit>) {
+        self.slot_limit = limit;
+        for queued in std::mem::take(&mut self.queue) {
+            self.enqueue(queued);
+        }
+    }
+
+    fn is_dedicated(&self, attempt: AttemptId) -> bool {
+        self.slot_limit.as_ref().is_some_and(|limit| limit.dedicated_attempts.contains(&attempt))
+    }
+
+    /// Returns false if an attempt needs a shared slot, and all of them are in use.
+    fn is_within_slot_limit(&self, attempt: AttemptId) -> bool {
+        let Some(limit) = &self.slot_limit else { return true };
+        let shared_attempts = self
+            .running
+            .iter()
+            .filter(|(id, running)| running.kind != AttemptKind::Replica && !self.is_dedicated(**id));
+        self.is_dedicated(attempt) || shared_attempts.count() < limit.shared_slots as usize
     }
 
     /// Returns the queue index of the next attempt to dispatch.
@@ -123,7 +155,7 @@ impl Agent {
     fn can_dispatch_early(&self, queued: &QueuedAttempt) -> bool {
         let usable_slots = self.capacity as usize;
         queued.payload.command().is_some()
-            && self.max_slots.is_none()
+            && self.slot_limit.is_none()
             && queued.attempt_count <= 1
             && !self.gpu_jobs.contains(&queued.task.job)
             && self.average_command_time < FAST_COMMAND_THRESHOLD
@@ -148,10 +180,8 @@ impl Agent {
 
     /// Returns the concurrency limit that applies to `queued`: the number of usable slots, or more during a burst.
     fn concurrency_limit(&self, queued: &QueuedAttempt, burst_size: usize) -> usize {
-        if let Some(max_slots) = self.max_slots {
-            return max_slots.min(self.capacity) as usize;
-        }
         let can_burst = attempt_kind(&queued.payload, queued.attempt_count) == AttemptKind::Kernel
+            && self.slot_limit.is_none()
             && self.all_running_are(AttemptKind::Kernel);
         let usable_slots = self.capacity as usize;
         if can_burst { usable_slots.max(burst_size) } else { usable_slots }

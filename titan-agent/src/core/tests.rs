@@ -79,6 +79,11 @@ impl AgentHarness {
     }
 }
 
+fn slot_limit(shared_slots: u32, dedicated_numbers: &[u32]) -> ToAgent {
+    let dedicated_attempts = dedicated_numbers.iter().copied().map(attempt).collect();
+    ToAgent::LimitSlots(Some(SlotLimit { shared_slots, dedicated_attempts }))
+}
+
 fn attempt(number: u32) -> AttemptId {
     AttemptId { epoch: Epoch(1), number }
 }
@@ -123,10 +128,20 @@ fn concurrency_is_limited_by_slots() {
 #[test]
 fn queued_attempts_wait_while_slots_are_limited() {
     let mut harness = AgentHarness::new(2);
-    harness.receive(ToAgent::LimitSlots { max_slots: Some(1) });
+    harness.receive(slot_limit(1, &[]));
     assert_eq!([1, 2, 3].map(|number| started_attempts(&harness.enqueue(number)).len()), [1, 0, 0]);
     assert_eq!(started_attempts(&harness.complete(1, 10)), [2]);
-    assert_eq!(started_attempts(&harness.receive(ToAgent::LimitSlots { max_slots: None })), [3]);
+    assert_eq!(started_attempts(&harness.receive(ToAgent::LimitSlots(None))), [3]);
+}
+
+#[test]
+fn dedicated_attempt_overtakes_queue_and_leaves_its_slot_free() {
+    let mut harness = AgentHarness::new(3);
+    harness.receive(slot_limit(1, &[3]));
+    assert_eq!([1, 2, 3, 4].map(|number| started_attempts(&harness.enqueue(number)).len()), [1, 0, 1, 0]);
+    assert_eq!(started_attempts(&harness.complete(3, 10)), []);
+    assert_eq!(started_attempts(&harness.receive(slot_limit(1, &[4]))), [4]);
+    assert_eq!(started_attempts(&harness.complete(1, 10)), [2]);
 }
 
 #[test]

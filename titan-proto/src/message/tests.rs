@@ -169,7 +169,10 @@ fn to_agent_encoding_is_stable() {
             "0a0000000100000000000000730100000000000000000000007f00000101000000000000000100000000000000700700",
         ),
         (ToAgent::Retire { attempt }, "0b0000000100000002000000"),
-        (ToAgent::LimitSlots { max_slots: Some(3) }, "120000000103000000"),
+        (
+            ToAgent::LimitSlots(Some(SlotLimit { shared_slots: 3, dedicated_attempts: [attempt].into() })),
+            "12000000010300000001000000000000000100000002000000",
+        ),
         (ToAgent::SetSlots { slots: 3 }, "0c00000003000000"),
         (
             ToAgent::BlobChunkSent { stream: 1, failure: Some("x".into()) },

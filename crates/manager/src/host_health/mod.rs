@@ -202,7 +202,7 @@ impl HostHealth {
             && matches!(cluster.jobs[job].spec.work, JobPayload::Command(_));
         !may_be_avoided
             || (failures >= FAILURE_THRESHOLD && usage == HostUsage::Usable)
-            || failures + u64::from(worker.queue_len()) < FAILURE_THRESHOLD
+            || failures + u64::from(worker.queue_len) < FAILURE_THRESHOLD
     }
 
     /// Returns the avoidance of the best host that can run a task, apart from `ignored_host`.

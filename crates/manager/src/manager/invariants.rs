@@ -1,5 +1,7 @@
 //! Checks that the manager's components are consistent with each other. Tests run these checks after each event.
 
+use std::collections::BTreeSet;
+
 use titan_proto::id::TaskId;
 
 use super::Manager;
@@ -91,29 +93,32 @@ impl Manager {
 
     fn check_capacity(&self, worker: &Worker) {
         let mut usage = ResourceUsage::default();
+        let mut dedicated_attempts = BTreeSet::new();
         let mut requested_cores = 0;
         let host = worker.host;
         for attempt in worker.attempts.iter().filter(|attempt| !self.workers.attempt(**attempt).has_exited) {
             let task = self.workers.attempt(*attempt).task;
             let request = &self.jobs.attempt_request(self.workers.attempt(*attempt));
             usage.add(request);
-            requested_cores += request.cpus;
+            if !request.needs_only_slot() {
+                dedicated_attempts.insert(*attempt);
+                requested_cores += request.cpus;
+            }
             assert!(
                 worker.capacity.satisfies(request),
                 "{host:?} cannot satisfy the request of {task} (attempt {attempt})"
             );
         }
+        assert_eq!(worker.dedicated_attempts, dedicated_attempts, "dedicated attempts of {host:?}");
+        usage.set_shared_slots(usage.shared_slots - worker.queue_len);
         assert_eq!(worker.usage, usage, "resource usage of {host:?}");
         assert!(usage.memory_bytes <= worker.capacity.memory_bytes, "the memory of {host:?} is oversubscribed");
         assert!(
             usage.resources.iter().all(|(name, &quantity)| quantity <= worker.capacity.resource_quantity(name)),
             "a custom resource of {host:?} is oversubscribed"
         );
-        // Queued attempts request cores that they do not use yet. This is allowed only while each attempt needs just a
-        // slot.
-        let may_oversubscribe_cores = worker.queue_len() > 0 && usage.extra_resource_attempt_count == 0;
         assert!(
-            may_oversubscribe_cores || requested_cores <= worker.capacity.usable_cores(),
+            requested_cores <= worker.capacity.usable_cores(),
             "{host:?} has fewer than the {requested_cores} requested cores"
         );
     }

@@ -98,6 +98,7 @@ impl Manager {
         let slots = self.workers[&worker].capacity.slots;
         let usable_slots = max_tasks.clamp(1, slots);
         self.workers.set_usable_slots(worker, usable_slots);
+        self.workers.update_slot_limit(worker, &mut self.effects);
         if usable_slots < slots {
             let host = self.workers[&worker].host;
             self.effects.push(ManagerEffect::Report(ManagerReport::SlotsReduced { host, usable_slots, slots, reason }));

@@ -10,6 +10,7 @@ use crate::backpressure::Backpressure;
 use crate::effect::{ManagerEffect, ManagerRecord};
 use crate::event::WorkerId;
 use crate::scheduler::{Decision, Planner, SchedulerView};
+use crate::worker::StartMode;
 
 impl Manager {
     fn scheduler_view(&self) -> SchedulerView<'_> {
@@ -33,7 +34,8 @@ impl Manager {
             for decision in self.planner().obsolete_reservations() {
                 self.carry_out(decision);
             }
-            if self.queue.is_empty() || self.may_be_about_to_halt() {
+            let has_waiting_tasks = !self.queue.is_empty() || self.workers.with_queue_and_free_slot().next().is_some();
+            if !has_waiting_tasks || self.may_be_about_to_halt() {
                 return;
             }
             self.admission.apply_start_delay(self.config.start_delay, self.now);
@@ -44,12 +46,16 @@ impl Manager {
 
     fn carry_out(&mut self, decision: Decision) {
         match decision {
-            Decision::Start(task, worker) => {
+            Decision::Start(task, worker, mode) => {
                 let entry = self.queue.entry_of(task);
-                self.start_attempt(task, worker);
+                self.start_attempt(task, worker, mode);
                 for decision in self.planner().reservations_after_start(task, entry, worker) {
                     self.carry_out(decision);
                 }
+            }
+            Decision::AddSharedSlot(worker) => {
+                self.workers.add_shared_slot(worker);
+                self.workers.update_slot_limit(worker, &mut self.effects);
             }
             Decision::Reserve(worker, reservation) => self.scheduler.reserve(worker, reservation),
             Decision::CancelReservation(worker, entry) => self.scheduler.cancel_reservation(worker, entry),
@@ -67,7 +73,7 @@ impl Manager {
         if self.admission.delayed_until().is_some() {
             None
         } else if let Some((replica, worker)) = self.next_replica_placement() {
-            Some(Decision::Start(replica, worker))
+            Some(Decision::Start(replica, worker, StartMode::Immediate))
         } else if self.controls.is_paused {
             None
         } else {
@@ -75,9 +81,9 @@ impl Manager {
         }
     }
 
-    pub(super) fn start_attempt(&mut self, task: TaskId, worker: WorkerId) {
+    pub(super) fn start_attempt(&mut self, task: TaskId, worker: WorkerId, mode: StartMode) {
         let (attempt, needs_job_definition) =
-            self.workers.assign(self.config.epoch, task, worker, &self.jobs, self.now);
+            self.workers.assign(self.config.epoch, task, worker, mode, &self.jobs, self.now);
         self.workers.update_slot_limit(worker, &mut self.effects);
         self.admission.record_start(self.now);
         self.queue.remove(task);

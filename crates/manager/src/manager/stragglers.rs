@@ -14,7 +14,7 @@ use titan_proto::id::{JobId, TaskId};
 use super::Manager;
 use crate::effect::{ManagerEffect, ManagerReport};
 use crate::event::RerunPolicy;
-use crate::worker::{AssignedAttempt, AttemptPhase};
+use crate::worker::{AssignedAttempt, AttemptPhase, StartMode};
 
 impl Manager {
     /// Starts speculative attempts in free slots, beginning with the slowest straggler.
@@ -40,7 +40,7 @@ impl Manager {
             self.effects.push(ManagerEffect::Report(ManagerReport::SpeculationStarted { task, host, elapsed }));
             // `start_attempt` takes its task from the queue.
             self.queue.requeue(task);
-            self.start_attempt(task, worker);
+            self.start_attempt(task, worker, StartMode::Immediate);
         }
     }
 

@@ -17,11 +17,11 @@ use std::collections::BTreeMap;
 use titan_proto::id::{AttemptId, JobId, TaskId};
 
 use super::reservations::Reservation;
-use super::{Decision, Eligibility, Planner, SchedulerView};
+use super::{Decision, Eligibility, Planner, SchedulerView, estimates};
 use crate::event::{ResourceRequest, WorkerId};
 use crate::resources::ResourceUsage;
 use crate::state::queue::QueueEntry;
-use crate::worker::Worker;
+use crate::worker::{StartMode, Worker};
 
 impl<E: Eligibility> Planner<'_, E> {
     /// Returns the decisions that cancel or reduce the reservations that their tasks can no longer use.
@@ -63,7 +63,7 @@ impl<E: Eligibility> Planner<'_, E> {
                 let is_fulfilled =
                     self.count_equal_attempts(worker, &reservation.request, None) >= reservation.task_count;
                 is_fulfilled.then_some(cancellation)
-            } else if self.will_fit(worker, reservation, None) {
+            } else if self.will_fit(worker, reservation) {
                 None
             } else if self.fits_when_idle(worker, &self.view.jobs.request(task), [reservation]) {
                 let last_earlier_attempt = worker.newest_attempt();
@@ -121,7 +121,9 @@ impl<E: Eligibility> Planner<'_, E> {
     /// their way. Reserving more would only leave resources idle.
     fn count_to_reserve(&self, worker: &Worker, request: &ResourceRequest, later_job: JobId) -> usize {
         let mut usage = ResourceUsage::default();
-        for attempt in self.view.workers.attempts_of(worker) {
+        let in_shared_slots = self.view.workers.shared_attempts(worker).take(worker.usage.shared_slots as usize);
+        for id in worker.dedicated_attempts.iter().copied().chain(in_shared_slots) {
+            let attempt = self.view.workers.attempt(id);
             let held = self.view.jobs.attempt_request(attempt);
             if attempt.task.job != later_job || *held == *request {
                 usage.add(&held);
@@ -136,7 +138,7 @@ impl<E: Eligibility> Planner<'_, E> {
     }
 
     /// Returns true if a worker's reservations allow it to get a task.
-    pub(super) fn may_backfill(&self, task: TaskId, id: WorkerId) -> bool {
+    pub(super) fn may_backfill(&self, task: TaskId, id: WorkerId, mode: StartMode) -> bool {
         let mut has_older_reservation = false;
         for reservation in self.scheduler.reservations.on(id) {
             let worker = &self.view.workers[&id];
@@ -144,12 +146,32 @@ impl<E: Eligibility> Planner<'_, E> {
             if self.overrides(task, reservation, worker, has_older_reservation) {
                 continue;
             }
-            // A queued attempt takes the next free slot, even if the reserving task could use it.
-            if worker.free_slots() == 0 || !self.will_fit(worker, reservation, Some(&self.view.jobs.request(task))) {
+            let mut usage = self.usage_after(worker, reservation.last_earlier_attempt);
+            match mode {
+                StartMode::Immediate => usage.add(&self.view.jobs.request(task)),
+                // The reserving task would wait behind the queue, even if another slot became free.
+                StartMode::Queued if reservation.request.needs_only_slot() => return false,
+                // A queue keeps all shared slots in use.
+                StartMode::Queued => usage.set_shared_slots(worker.usage.shared_slots),
+            }
+            if !self.fits_reserving_tasks(worker, reservation, usage) {
                 return false;
             }
         }
         true
+    }
+
+    /// Returns true if a worker's reservations allow its queue to take a free slot.
+    pub(super) fn may_add_shared_slot(&self, id: WorkerId) -> bool {
+        let worker = &self.view.workers[&id];
+        self.scheduler.reservations.on(id).iter().all(|reservation| {
+            let mut usage = self.usage_after(worker, reservation.last_earlier_attempt);
+            let slots = worker.usage.shared_slots + 1;
+            let later_slots = self.count_later_shared_attempts(worker, reservation.last_earlier_attempt, slots);
+            usage.set_shared_slots(later_slots);
+            // Earlier attempts may use any slot, because the reserving task waits for them anyway.
+            later_slots < slots || self.fits_reserving_tasks(worker, reservation, usage)
+        })
     }
 
     /// Returns true if a replica would take the only worker that a queued task can use. The replica may run until that
@@ -178,15 +200,15 @@ impl<E: Eligibility> Planner<'_, E> {
     /// Returns true if a task may ignore a reservation.
     fn overrides(&self, task: TaskId, reservation: &Reservation, worker: &Worker, has_older_reservation: bool) -> bool {
         let Some(holder) = self.holder(reservation) else { return true };
-        let (own, other) = (&self.scheduler.ranking[task.job], &self.scheduler.ranking[holder.job]);
+        let ranks_first = self.scheduler.position(task.job) < self.scheduler.position(holder.job);
         // A better task takes over only where that starves nothing: if it is an alternative that is at least as large,
         // or if the first of the reserving tasks has started.
         let is_alternative = || {
-            own.estimate.concurrency <= other.estimate.concurrency
-                && !self.fits_when_idle(worker, &self.view.jobs.request(task), [reservation])
+            !self.fits_when_idle(worker, &self.view.jobs.request(task), [reservation])
+                && self.concurrency(task) <= self.concurrency(holder)
         };
         let has_started_task = || self.outstanding_count(worker, reservation) < reservation.task_count;
-        let takes_over = own.position < other.position && (is_alternative() || has_started_task());
+        let takes_over = ranks_first && (is_alternative() || has_started_task());
         match self.priority(task).cmp(&self.priority(holder)) {
             Ordering::Greater => true,
             Ordering::Equal => has_older_reservation || takes_over,
@@ -194,13 +216,14 @@ impl<E: Eligibility> Planner<'_, E> {
         }
     }
 
-    /// Returns true if the reserving tasks fit beside a new request, once their earlier attempts have finished.
-    fn will_fit(&self, worker: &Worker, reservation: &Reservation, new_request: Option<&ResourceRequest>) -> bool {
-        let mut usage = self.usage_after(worker, reservation.last_earlier_attempt);
-        let other_reserving_tasks =
-            std::iter::repeat_n(&reservation.request, self.outstanding_count(worker, reservation) - 1);
-        for request in other_reserving_tasks.chain(new_request) {
-            usage.add(request);
+    /// Returns true if the reserving tasks fit once their earlier attempts have finished.
+    fn will_fit(&self, worker: &Worker, reservation: &Reservation) -> bool {
+        self.fits_reserving_tasks(worker, reservation, self.usage_after(worker, reservation.last_earlier_attempt))
+    }
+
+    fn fits_reserving_tasks(&self, worker: &Worker, reservation: &Reservation, mut usage: ResourceUsage) -> bool {
+        for _ in 1..self.outstanding_count(worker, reservation) {
+            usage.add(&reservation.request);
         }
         worker.has_room(&usage, &reservation.request)
     }
@@ -221,7 +244,8 @@ impl<E: Eligibility> Planner<'_, E> {
         request: &ResourceRequest,
         last_attempt: Option<AttemptId>,
     ) -> usize {
-        let later_attempts = worker.attempts.iter().rev().take_while(|id| Some(**id) > last_attempt);
+        let attempts = if request.needs_only_slot() { &worker.attempts } else { &worker.dedicated_attempts };
+        let later_attempts = attempts.iter().rev().take_while(|id| Some(**id) > last_attempt);
         later_attempts.filter(|id| *self.view.jobs.attempt_request(self.view.workers.attempt(**id)) == *request).count()
     }
 
@@ -243,13 +267,30 @@ impl<E: Eligibility> Planner<'_, E> {
     fn usage_after(&self, worker: &Worker, last_attempt: Option<AttemptId>) -> ResourceUsage {
         let has_replicas = worker.usage.slotless_attempt_count > 0;
         let mut usage = ResourceUsage::default();
-        for &id in worker.attempts.iter().rev().take_while(|id| has_replicas || Some(**id) > last_attempt) {
+        for &id in worker.dedicated_attempts.iter().rev().take_while(|id| has_replicas || Some(**id) > last_attempt) {
             let request = self.view.jobs.attempt_request(self.view.workers.attempt(id));
             if request.is_slotless || Some(id) > last_attempt {
                 usage.add(&request);
             }
         }
+        usage.set_shared_slots(self.count_later_shared_attempts(worker, last_attempt, worker.usage.shared_slots));
         usage
+    }
+
+    /// Counts a worker's attempts after `last_attempt` that need only a slot, up to `max_count`.
+    fn count_later_shared_attempts(&self, worker: &Worker, last_attempt: Option<AttemptId>, max_count: u32) -> u32 {
+        let later_attempts = self.view.workers.shared_attempts(worker).rev().take_while(|id| Some(*id) > last_attempt);
+        later_attempts.take(max_count as usize).count() as u32
+    }
+
+    /// Returns how many tasks like this one the idle cluster could run at once.
+    fn concurrency(&self, task: TaskId) -> u64 {
+        if self.view.jobs.limits(task, None).is_some() {
+            // The ranking may have used the request of another row.
+            estimates::concurrency(&self.view.jobs.request(task), self.view)
+        } else {
+            self.scheduler.ranking[task.job].estimate.concurrency
+        }
     }
 
     fn holder(&self, reservation: &Reservation) -> Option<TaskId> {

@@ -27,7 +27,7 @@ use crate::state::jobs::JobTable;
 use crate::state::locality::LocalityTable;
 use crate::state::queue::{QueueEntry, TaskQueue};
 use crate::state::workers::WorkerTable;
-use crate::worker::Worker;
+use crate::worker::{StartMode, Worker};
 pub(crate) use placement::Planner;
 use ranking::Ranking;
 pub(crate) use reservations::Reservation;
@@ -72,7 +72,9 @@ pub(crate) trait Eligibility {
 #[derive(Debug)]
 pub(crate) enum Decision {
     /// Assign an attempt of the task to the worker.
-    Start(TaskId, WorkerId),
+    Start(TaskId, WorkerId, StartMode),
+    /// Give a free slot to the worker's queue.
+    AddSharedSlot(WorkerId),
     /// Add a reservation, or replace the one of the same entry.
     Reserve(WorkerId, Reservation),
     CancelReservation(WorkerId, QueueEntry),

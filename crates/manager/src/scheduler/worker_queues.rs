@@ -1,8 +1,8 @@
 //! Sizes the workers' queues.
 //!
 //! A queued attempt starts without a round trip, and fetches its inputs meanwhile. But it also takes the next free
-//! slot from any better task that becomes ready. Short tasks are therefore always queued, and long ones only if they
-//! delay nothing urgent. An attempt that is in the wrong queue is *recalled*: the worker gives it back.
+//! shared slot from any better task that becomes ready. Short tasks are therefore always queued, and long ones only if
+//! they delay nothing urgent. An attempt that is in the wrong queue is *recalled*: the worker gives it back.
 
 use std::time::Duration;
 
@@ -30,18 +30,7 @@ impl<E: Eligibility> Planner<'_, E> {
 
     pub(super) fn has_room_in_queue(&self, task: TaskId, worker: &Worker, max_queued: u32) -> bool {
         let depth = self.queue_depth(task, worker);
-        worker.can_accept_attempt(max_queued, depth)
-            && self.eligibility.may_queue(task, worker, depth)
-            && !self.is_starting_large_task(worker)
-    }
-
-    /// Returns true if an attempt holds extra resources, and may still be fetching its inputs. A queued attempt could
-    /// take its slot, and leave those resources idle.
-    fn is_starting_large_task(&self, worker: &Worker) -> bool {
-        // Such an attempt is assigned only to a free slot, so a worker with a queue has none.
-        worker.usage.extra_resource_attempt_count > 0
-            && worker.queue_len() == 0
-            && self.recallable_attempts(worker).any(|(_, task)| self.view.jobs.request(task).needs_extra_resources())
+        worker.has_space_in_queue(max_queued, depth) && self.eligibility.may_queue(task, worker, depth)
     }
 
     /// Returns the number of attempts per slot up to which a worker's queue accepts a task.
@@ -82,7 +71,7 @@ impl<E: Eligibility> Planner<'_, E> {
     pub(crate) fn excess_attempts(&self) -> Vec<AttemptId> {
         let mut excess_attempts = Vec::new();
         for worker in self.view.workers.longest_queues() {
-            let excess_count = worker.unrecalled_queue_len().saturating_sub(worker.usable_slots);
+            let excess_count = worker.unrecalled_queue_len().saturating_sub(worker.usage.shared_slots);
             let is_long = |task: TaskId| self.view.jobs[task.job].durations.queue_depth(worker.round_trip) == 1;
             let attempts = self.recallable_attempts(worker).take(excess_count as usize);
             excess_attempts.extend(attempts.map_while(|(attempt, task)| is_long(task).then_some(attempt)));
@@ -90,12 +79,11 @@ impl<E: Eligibility> Planner<'_, E> {
         excess_attempts
     }
 
-    /// Returns a worker's attempts that have not started, newest first. Replicas are left out: they wait for no slot.
+    /// Returns the attempts that wait for a worker's shared slots, newest first.
     fn recallable_attempts(&self, worker: &Worker) -> impl Iterator<Item = (AttemptId, TaskId)> {
-        worker.attempts.iter().rev().filter_map(|&id| {
+        self.view.workers.shared_attempts(worker).rev().filter_map(|id| {
             let attempt = self.view.workers.attempt(id);
-            let is_replica = self.view.jobs[attempt.task.job].spec.service.is_some();
-            (attempt.phase == AttemptPhase::Scheduled && !is_replica).then_some((id, attempt.task))
+            (attempt.phase == AttemptPhase::Scheduled).then_some((id, attempt.task))
         })
     }
 }

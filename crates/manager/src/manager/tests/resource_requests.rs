@@ -2,7 +2,7 @@
 
 use std::collections::VecDeque;
 
-use titan_proto::message::GpuStatus;
+use titan_proto::message::{GpuStatus, SlotLimit};
 
 use super::*;
 use crate::config::LoadLimit;
@@ -23,6 +23,10 @@ fn cpus(cpus: u32) -> ResourceRequest {
 
 fn gpus(count: u32) -> ResourceRequest {
     ResourceRequest { resources: [("gpu".to_owned(), count)].into(), ..ResourceRequest::default() }
+}
+
+fn slot_limit(shared_slots: u32, dedicated_attempt: AttemptId) -> ToAgent {
+    ToAgent::LimitSlots(Some(SlotLimit { shared_slots, dedicated_attempts: [dedicated_attempt].into() }))
 }
 
 fn labeled_capacity(slots: SlotCount, labels: &[(&str, &str)]) -> WorkerCapacity {
@@ -94,10 +98,18 @@ fn small_tasks_do_not_starve_large_task() {
     harness.complete(WORKER_1, attempt(1));
     assert_eq!(harness.assignments()[0], assignment(WORKER_1, attempt(2), task_in(JOB_1, 0)));
     assert_eq!(harness.manager.jobs[task_in(JOB_1, 0)].attempt_count, 1);
-    assert_eq!(harness.assignments().len(), 1, "a queued task could overtake the large one while that fetches inputs");
-    harness.start(WORKER_1, attempt(2));
-    assert!(harness.has_sent(&ToAgent::LimitSlots { max_slots: Some(1) }), "queued tasks must wait for a core");
-    assert!(harness.complete(WORKER_1, attempt(2)).has_sent(&ToAgent::LimitSlots { max_slots: None }));
+    assert_eq!(harness.assignments().len(), 1, "the large task has both cores");
+}
+
+#[test]
+fn queue_takes_slot_of_large_task_only_if_no_other_waits() {
+    let one_gpu_capacity = WorkerCapacity { resources: [("gpu".to_owned(), 1)].into(), ..capacity(SlotCount(2)) };
+    let mut harness = ManagerHarness::new();
+    harness.submit_all(vec![job_requesting(TaskCount(2), gpus(1)), test_job(TaskCount(2))]);
+    assert!(harness.join_with_capacity(WORKER_1, one_gpu_capacity).has_sent(&slot_limit(1, attempt(1))));
+    assert_eq!(harness.assigned_tasks(), [task(0), task_in(JOB_1, 0), task_in(JOB_1, 1)]);
+    assert!(harness.complete(WORKER_1, attempt(1)).has_sent(&slot_limit(1, attempt(4))));
+    assert!(harness.complete(WORKER_1, attempt(4)).has_sent(&ToAgent::LimitSlots(None)));
 }
 
 #[test]
@@ -221,7 +233,7 @@ fn tasks_leave_cores_to_service_but_keep_one_slot() {
     for (service_cpus, expected_slots) in [(2, 2), (4, 1)] {
         let mut harness = ManagerHarness::new();
         harness.submit_all(vec![service_requesting(service_cpus), test_job(TaskCount(9))]).join(WORKER_1, SlotCount(4));
-        assert!(harness.has_sent(&ToAgent::LimitSlots { max_slots: Some(expected_slots) }));
+        assert!(harness.has_sent(&slot_limit(expected_slots, attempt(1))));
     }
 }
 
@@ -253,5 +265,5 @@ fn worker_gets_no_tasks_before_its_gpus_are_known() {
         []
     );
     harness.receive(WORKER_1, ToManager::Gpus(GpuStatus { total: 1, occupied: 0, reason: String::new() }));
-    assert_eq!(harness.assigned_tasks(), [task_in(JOB_1, 0), task(0)]);
+    assert_eq!(harness.assigned_tasks(), [task_in(JOB_1, 0), task(0), task(1)]);
 }

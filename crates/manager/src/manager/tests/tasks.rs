@@ -60,7 +60,7 @@ fn distant_worker_queues_tasks_for_its_round_trips() {
     }
     let round_trip = std::time::Duration::from_millis(300);
     harness.handle(ManagerEvent::RoundTripMeasured { worker: WORKER_2, round_trip });
-    assert_eq!([WORKER_1, WORKER_2].map(|worker| harness.manager.workers[&worker].queue_len()), [2, 8]);
+    assert_eq!([WORKER_1, WORKER_2].map(|worker| harness.manager.workers[&worker].queue_len), [2, 8]);
 }
 
 #[test]

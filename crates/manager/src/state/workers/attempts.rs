@@ -11,7 +11,7 @@ use super::WorkerTable;
 use crate::effect::ManagerEffect;
 use crate::event::WorkerId;
 use crate::state::jobs::JobTable;
-use crate::worker::{AssignedAttempt, AttemptPhase, Worker};
+use crate::worker::{AssignedAttempt, AttemptPhase, StartMode, Worker};
 
 /// The newest attempt has a weight of `1 / SMOOTHING_DIVISOR` in [`Worker::slot_idle_time`].
 const SMOOTHING_DIVISOR: u32 = 4;
@@ -36,6 +36,12 @@ impl WorkerTable {
 
     pub(crate) fn attempts_of(&self, worker: &Worker) -> impl Iterator<Item = &AssignedAttempt> {
         worker.attempts.iter().map(|attempt| &self.attempts[attempt])
+    }
+
+    /// Returns the attempts that occupy a worker's shared slots or wait for one, oldest first.
+    pub(crate) fn shared_attempts(&self, worker: &Worker) -> impl DoubleEndedIterator<Item = AttemptId> {
+        let attempts = worker.attempts.iter().copied();
+        attempts.filter(|attempt| !worker.dedicated_attempts.contains(attempt) && !self.attempts[attempt].has_exited)
     }
 
     /// Returns the attempts that have started since the last tick, each with its start time.
@@ -70,6 +76,7 @@ impl WorkerTable {
         epoch: Epoch,
         task: TaskId,
         worker: WorkerId,
+        mode: StartMode,
         jobs: &JobTable,
         now: Timestamp,
     ) -> (AttemptId, bool) {
@@ -77,7 +84,7 @@ impl WorkerTable {
         let attempt = self.newest_attempt(epoch);
         self.record_pick(worker);
         // A worker's first attempts also wait for shared inputs and setup scripts, which later ones do not.
-        let measures_idle_time = self[&worker].slot_idle_time.is_some() && self[&worker].free_slots() > 0;
+        let measures_idle_time = self[&worker].slot_idle_time.is_some() && mode == StartMode::Immediate;
         self.attempts.insert(
             attempt,
             AssignedAttempt {
@@ -93,8 +100,7 @@ impl WorkerTable {
             },
         );
         let needs_job_definition = self.update(worker, |assignee| {
-            assignee.attempts.insert(attempt);
-            assignee.usage.add(&jobs.request(task));
+            assignee.add_attempt(attempt, &jobs.request(task), mode);
             assignee.known_jobs.insert(task.job)
         });
         (attempt, needs_job_definition.expect("the worker is connected"))
@@ -104,9 +110,10 @@ impl WorkerTable {
     pub(crate) fn adopt(&mut self, attempt: AttemptId, assignment: AssignedAttempt, jobs: &JobTable) {
         self.attempts.insert(attempt, assignment);
         self.update(assignment.worker, |assignee| {
-            assignee.attempts.insert(attempt);
-            if !assignment.has_exited {
-                assignee.usage.add(&jobs.attempt_request(&assignment));
+            if assignment.has_exited {
+                assignee.attempts.insert(attempt);
+            } else {
+                assignee.add_attempt(attempt, &jobs.attempt_request(&assignment), StartMode::Immediate);
             }
         });
     }
@@ -117,10 +124,11 @@ impl WorkerTable {
         let recall_count = u32::from(assignment.phase == AttemptPhase::Recalling);
         self.pending_recalls -= recall_count;
         self.update(assignment.worker, |worker| {
-            worker.attempts.remove(&attempt);
             worker.pending_recalls -= recall_count;
-            if !assignment.has_exited {
-                worker.usage.remove(&jobs.attempt_request(&assignment));
+            if assignment.has_exited {
+                worker.attempts.remove(&attempt);
+            } else {
+                worker.remove_attempt(attempt, &jobs.attempt_request(&assignment));
             }
         });
         assignment

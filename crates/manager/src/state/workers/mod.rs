@@ -1,11 +1,12 @@
 //! The connected workers, sorted for placement.
 //!
-//! Workers with a free slot come first, in the order of the placement policy, followed by the others in order of queue
-//! length. A placement therefore examines only a few workers, regardless of the cluster size.
+//! They are sorted by the placement policy, and by the length of their queues. A placement therefore examines only a
+//! few workers, regardless of the cluster size.
 
 mod attempts;
+mod order;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::ops::Index;
 use std::time::Duration;
 
@@ -16,8 +17,9 @@ use titan_proto::time::Timestamp;
 use crate::config::ManagerConfig;
 use crate::effect::ManagerEffect;
 use crate::event::WorkerId;
-use crate::policy::{Placement, RATIO_FRACTION_BITS, WorkerRank, fixed_point_ratio};
+use crate::policy::{Placement, RATIO_FRACTION_BITS};
 use crate::worker::{AssignedAttempt, Liveness, Worker, WorkerLoad};
+use order::{WorkerOrder, WorkerSortKey};
 
 /// All workers and their attempts. Both change only through this type's methods, which keep each worker's sort key and
 /// resource usage consistent with its attempts.
@@ -27,8 +29,7 @@ pub(crate) struct WorkerTable {
     policy: Placement,
     /// The worker that got the last task. Set only under the round-robin policy.
     last_picked: Option<WorkerId>,
-    /// All HEALTHY workers, in placement order.
-    placement_order: BTreeSet<(WorkerSortKey, WorkerId)>,
+    order: WorkerOrder,
     /// Number of workers for each slot count.
     count_by_slots: BTreeMap<u32, usize>,
     attempts: BTreeMap<AttemptId, AssignedAttempt>,
@@ -41,19 +42,6 @@ pub(crate) struct WorkerTable {
     /// When the workers were last checked for timeouts.
     last_tick: Option<Timestamp>,
 }
-
-/// The position of a HEALTHY worker in the placement order.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum WorkerSortKey {
-    /// The worker has a free slot, and the policy gives it this rank.
-    HasFreeSlot(WorkerRank),
-    /// The worker has no free slot. The value is its queue length per slot in fixed point, excluding attempts that are
-    /// being recalled.
-    Full(u64),
-}
-
-/// The lowest possible key of a worker without a free slot.
-const MIN_FULL_KEY: (WorkerSortKey, WorkerId) = (WorkerSortKey::Full(0), WorkerId(0));
 
 impl WorkerTable {
     pub(crate) fn new(policy: Placement) -> Self {
@@ -92,13 +80,13 @@ impl WorkerTable {
 
     /// Returns the number of HEALTHY workers.
     pub(crate) fn healthy_count(&self) -> usize {
-        self.placement_order.len()
+        self.order.len()
     }
 
     pub(crate) fn insert(&mut self, id: WorkerId, worker: Worker) {
         self.capacity_version += 1;
         *self.count_by_slots.entry(worker.capacity.slots).or_default() += 1;
-        self.placement_order.extend(self.sort_key(&worker).map(|key| (key, id)));
+        self.order.update(id, None, self.sort_key(&worker));
         let previous = self.workers.insert(id, worker);
         assert!(previous.is_none(), "worker IDs are never reused");
     }
@@ -106,7 +94,7 @@ impl WorkerTable {
     pub(crate) fn remove(&mut self, id: WorkerId) -> Option<Worker> {
         let worker = self.workers.remove(&id)?;
         self.capacity_version += 1;
-        self.remove_from_order(id, self.sort_key(&worker));
+        self.order.update(id, self.sort_key(&worker), None);
         let count = self.count_by_slots.get_mut(&worker.capacity.slots).expect("every worker is counted on insertion");
         *count -= 1;
         if *count == 0 {
@@ -164,22 +152,29 @@ impl WorkerTable {
     pub(crate) fn set_slots(&mut self, id: WorkerId, slots: u32) {
         let mut worker = self.remove(id).expect("the worker is connected");
         worker.capacity.slots = slots;
-        worker.usable_slots = slots;
         self.insert(id, worker);
+        self.set_usable_slots(id, slots);
     }
 
     pub(crate) fn set_usable_slots(&mut self, id: WorkerId, usable_slots: u32) {
-        self.update(id, |worker| worker.usable_slots = usable_slots);
+        self.update(id, |worker| {
+            worker.usable_slots = usable_slots;
+            worker.set_shared_slots(usable_slots);
+        });
     }
 
-    /// Tells an agent, which counts only slots, how many of them have a core. It needs a limit only for queued attempts.
+    /// Gives a free slot to a worker's queue.
+    pub(crate) fn add_shared_slot(&mut self, id: WorkerId) {
+        self.update(id, |worker| worker.set_shared_slots(worker.usage.shared_slots + 1));
+    }
+
+    /// Sends an agent its [`Worker::slot_limit`], if that has changed.
     pub(crate) fn update_slot_limit(&mut self, id: WorkerId, effects: &mut Vec<ManagerEffect>) {
         let Some(worker) = self.workers.get_mut(&id) else { return };
-        let needs_limit = worker.active_slots() < worker.usable_slots && worker.queue_len() > 0;
-        let max_slots = needs_limit.then(|| worker.active_slots());
-        if max_slots != worker.sent_max_slots {
-            worker.sent_max_slots = max_slots;
-            effects.push(ManagerEffect::Send { worker: id, message: ToAgent::LimitSlots { max_slots } });
+        let limit = worker.slot_limit();
+        if limit != worker.sent_slot_limit {
+            worker.sent_slot_limit.clone_from(&limit);
+            effects.push(ManagerEffect::Send { worker: id, message: ToAgent::LimitSlots(limit) });
         }
     }
 
@@ -221,27 +216,15 @@ impl WorkerTable {
         let old_key = self.sort_key(self.workers.get(&id)?);
         let result = modify(self.workers.get_mut(&id)?);
         let new_key = self.sort_key(&self.workers[&id]);
-        if old_key != new_key {
-            self.remove_from_order(id, old_key);
-            self.placement_order.extend(new_key.map(|key| (key, id)));
-        }
+        self.order.update(id, old_key, new_key);
         Some(result)
     }
 
     /// Returns the HEALTHY workers with a free slot, in the policy's order.
     pub(crate) fn with_free_slot(&self) -> impl Iterator<Item = (WorkerId, &Worker)> {
-        // Under round-robin, all ranks are equal: start after the last picked worker and wrap around. Under the other
-        // policies, `start` is the lowest possible key.
-        let next_id = self.last_picked.map_or(WorkerId(0), |last_picked| WorkerId(last_picked.0 + 1));
-        let start = (WorkerSortKey::HasFreeSlot(WorkerRank::MIN), next_id);
-        // Usually all workers are busy, and this runs several times per task.
-        let (later, earlier) = match self.placement_order.first() {
-            Some(first) if *first < MIN_FULL_KEY => {
-                (self.placement_order.range(start..MIN_FULL_KEY), self.placement_order.range(..start))
-            }
-            _ => Default::default(),
-        };
-        later.chain(earlier).map(|(_, id)| (*id, &self.workers[id]))
+        // Under round-robin, all ranks are equal, so the order starts after the last picked worker.
+        let first_id = self.last_picked.map_or(WorkerId(0), |last_picked| WorkerId(last_picked.0 + 1));
+        self.order.with_free_slot(first_id).map(|id| (id, &self.workers[&id]))
     }
 
     /// Records that a worker was chosen for a task.
@@ -249,15 +232,7 @@ impl WorkerTable {
         self.last_picked = (self.policy == Placement::RoundRobin).then_some(worker);
     }
 
-    /// Returns the HEALTHY workers without a free slot, each with its queue length per slot, shortest first.
-    fn full_workers(&self) -> impl DoubleEndedIterator<Item = (u64, WorkerId)> {
-        self.placement_order.range(MIN_FULL_KEY..).filter_map(|(key, id)| match key {
-            WorkerSortKey::Full(queue_ratio) => Some((*queue_ratio, *id)),
-            WorkerSortKey::HasFreeSlot(_) => None,
-        })
-    }
-
-    /// Returns the HEALTHY workers without a free slot that may be able to queue another attempt, shortest queue first.
+    /// Returns the HEALTHY workers that may be able to queue another attempt, shortest queue first.
     ///
     /// The result includes all workers whose queue is below both limits, and may include a few that exceed
     /// `max_queued`.
@@ -272,34 +247,34 @@ impl WorkerTable {
             queue_ratio >> RATIO_FRACTION_BITS < u64::from(max_queued_per_slot)
                 && (u128::from(queue_ratio) * min_slots) >> RATIO_FRACTION_BITS < u128::from(max_queued)
         };
-        self.full_workers()
+        self.order
+            .by_queue_ratio()
             .take_while(move |(queue_ratio, _)| may_have_capacity(*queue_ratio))
             .map(|(_, id)| (id, &self.workers[&id]))
     }
 
     /// Returns the HEALTHY workers that have queued attempts available for recall, longest queue first.
     pub(crate) fn longest_queues(&self) -> impl Iterator<Item = &Worker> {
-        self.full_workers().rev().take_while(|(queue_ratio, _)| *queue_ratio > 0).map(|(_, id)| &self.workers[&id])
+        let queues = self.order.by_queue_ratio().rev();
+        queues.take_while(|(queue_ratio, _)| *queue_ratio > 0).map(|(_, id)| &self.workers[&id])
+    }
+
+    /// Returns the HEALTHY workers that have a queue although a slot is free.
+    pub(crate) fn with_queue_and_free_slot(&self) -> impl Iterator<Item = (WorkerId, &Worker)> {
+        self.order.with_queue_and_free_slot().map(|id| (id, &self.workers[&id]))
     }
 
     fn sort_key(&self, worker: &Worker) -> Option<WorkerSortKey> {
-        let compute_key = || match worker.free_slots() > 0 {
-            true => WorkerSortKey::HasFreeSlot(self.policy.rank(worker)),
-            false => WorkerSortKey::Full(fixed_point_ratio(worker.unrecalled_queue_len(), worker.usable_slots)),
-        };
-        worker.is_healthy().then(compute_key)
-    }
-
-    fn remove_from_order(&mut self, id: WorkerId, key: Option<WorkerSortKey>) {
-        if let Some(key) = key {
-            self.placement_order.remove(&(key, id));
-        }
+        worker.is_healthy().then(|| WorkerSortKey::new(worker, self.policy))
     }
 
     /// Panics if the order doesn't match the workers.
     fn check_order(&self) {
-        let keys = self.workers.iter().filter_map(|(id, worker)| Some((self.sort_key(worker)?, *id)));
-        assert_eq!(self.placement_order, keys.collect(), "the order of workers");
+        let mut order = WorkerOrder::default();
+        for (id, worker) in self.iter() {
+            order.update(id, None, self.sort_key(worker));
+        }
+        assert_eq!(self.order, order, "the order of workers");
         assert_eq!(self.count_by_slots.values().sum::<usize>(), self.workers.len(), "workers by slots");
     }
 }
@@ -317,7 +292,8 @@ mod tests {
     use titan_proto::id::Epoch;
 
     use super::*;
-    use crate::event::{HostId, WorkerCapacity};
+    use crate::event::{HostId, ResourceRequest, WorkerCapacity};
+    use crate::worker::StartMode;
 
     fn attempt(number: u32) -> AttemptId {
         AttemptId { epoch: Epoch(1), number }
@@ -334,7 +310,11 @@ mod tests {
     }
 
     fn assign_attempts(workers: &mut WorkerTable, worker: u32, attempts: std::ops::Range<u32>) {
-        workers.update(WorkerId(worker), |worker| worker.attempts.extend(attempts.map(attempt)));
+        for id in attempts.map(attempt) {
+            workers.update(WorkerId(worker), |worker| {
+                worker.add_attempt(id, &ResourceRequest::default(), StartMode::Immediate)
+            });
+        }
         workers.check_order();
     }
 
@@ -374,9 +354,9 @@ mod tests {
         let shortest = |max_queued, max_queued_per_slot| {
             workers.shortest_queues(max_queued, max_queued_per_slot).map(|(id, _)| id.0).collect::<Vec<_>>()
         };
-        assert_eq!(shortest(NO_LIMIT, NO_LIMIT), [2, 1, 0]);
-        assert_eq!(shortest(NO_LIMIT, 1), [2, 1], "at most one queued attempt per slot");
-        assert_eq!(shortest(1, NO_LIMIT), [2], "at most one queued attempt");
+        assert_eq!(shortest(NO_LIMIT, NO_LIMIT), [2, 3, 1, 0]);
+        assert_eq!(shortest(NO_LIMIT, 1), [2, 3, 1], "at most one queued attempt per slot");
+        assert_eq!(shortest(1, NO_LIMIT), [2, 3], "at most one queued attempt");
         assert_eq!(shortest(0, NO_LIMIT), []);
         assert_eq!(workers.longest_queues().map(|worker| worker.host.0).collect::<Vec<_>>(), [0, 1]);
     }

@@ -66,10 +66,18 @@ proptest! {
         priorities in vec(-1..=1, 0..3),
         policy in select(&[Placement::LeastLoaded, Placement::RoundRobin, Placement::BinPacking][..]),
         has_history: bool,
+        row_memory_percents in vec(prop::option::weighted(0.3, vec(1..=100_u32, 16)), 6),
         [latency_ms, upload_ms, commit_ms] in prop::array::uniform3(select(&[0, 0, 10, 600][..])),
     ) {
         for (job, priority) in mix.jobs.iter_mut().rev().zip(priorities) {
             job.priority = priority;
+        }
+        for (job, percents) in mix.jobs.iter_mut().zip(row_memory_percents) {
+            if let Some(percents) = percents {
+                // Every host has 2 GiB.
+                let max_gib = std::mem::take(&mut job.memory_gib).max(2);
+                job.row_memory_gib = percents.iter().map(|percent| (max_gib * percent).div_ceil(100)).collect();
+            }
         }
         run(&Mix { policy, has_history, latency_ms, upload_ms, commit_ms, ..mix });
     }

@@ -1,7 +1,10 @@
 //! A *mix* is a cluster and a batch whose tasks have known durations.
 
+use std::sync::Arc;
+
 use super::*;
 use crate::event::LabelConstraint;
+use crate::row_limits::{RowLimitSource, RowLimits, SharedRowLimits};
 
 #[derive(Debug, Clone, Copy)]
 pub(super) struct MixHost {
@@ -16,10 +19,21 @@ pub(super) struct MixJob {
     pub(super) durations_ms: Vec<u64>,
     pub(super) cpus: u32,
     pub(super) memory_gib: u32,
+    /// The memory of each task, if it depends on the row.
+    pub(super) row_memory_gib: Vec<u32>,
     pub(super) devices: u32,
     pub(super) needs_label: bool,
     pub(super) priority: i32,
     pub(super) dependencies: Vec<JobDependency>,
+}
+
+/// What one task needs.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct TaskNeeds {
+    cpus: u32,
+    memory_gib: u32,
+    devices: u32,
+    needs_label: bool,
 }
 
 #[derive(Debug, Clone, Default)]
@@ -56,22 +70,39 @@ impl MixHost {
         }
     }
 
-    /// Returns true if a task of `job` fits beside one task of each of `others`. This counts resources independently
-    /// of the manager.
-    pub(super) fn fits<'a>(self, job: &'a MixJob, others: impl IntoIterator<Item = &'a MixJob>) -> bool {
-        let jobs: Vec<&MixJob> = others.into_iter().chain([job]).collect();
-        let has_enough = |amount: fn(&MixJob) -> u32, total: u32| {
-            amount(job) == 0 || jobs.iter().copied().map(amount).sum::<u32>() <= total
+    /// Returns true if a task fits beside others. This counts resources independently of the manager.
+    pub(super) fn fits(self, task: TaskNeeds, others: impl IntoIterator<Item = TaskNeeds>) -> bool {
+        let tasks: Vec<TaskNeeds> = others.into_iter().chain([task]).collect();
+        let has_enough = |amount: fn(TaskNeeds) -> u32, total: u32| {
+            amount(task) == 0 || tasks.iter().copied().map(amount).sum::<u32>() <= total
         };
-        (self.has_label || !job.needs_label)
-            && has_enough(|job| job.cpus.max(1), self.cores)
-            && has_enough(|job| job.memory_gib, self.memory_gib)
-            && has_enough(|job| job.devices, self.devices)
+        (self.has_label || !task.needs_label)
+            && has_enough(|task| task.cpus.max(1), self.cores)
+            && has_enough(|task| task.memory_gib, self.memory_gib)
+            && has_enough(|task| task.devices, self.devices)
     }
 }
 
 impl MixJob {
-    pub(super) fn request(&self) -> ResourceRequest {
+    fn shared_needs(&self) -> TaskNeeds {
+        let Self { cpus, memory_gib, devices, needs_label, .. } = *self;
+        TaskNeeds { cpus, memory_gib, devices, needs_label }
+    }
+}
+
+impl RowLimitSource for MixJob {
+    fn rows_differ(&self) -> bool {
+        true
+    }
+
+    fn limits(&self, index: u32, _: Option<&[Vec<u8>]>) -> Result<RowLimits, String> {
+        let memory_sizes_bytes = vec![u64::from(self.row_memory_gib[index as usize]) << 30];
+        Ok(RowLimits { cpus: self.cpus, memory_sizes_bytes, timeout_ms: 0 })
+    }
+}
+
+impl TaskNeeds {
+    pub(super) fn request(self) -> ResourceRequest {
         let label = LabelConstraint { label: "label".into(), value: Some("true".into()), negated: false };
         ResourceRequest {
             cpus: self.cpus,
@@ -111,6 +142,12 @@ impl Mix {
         &self.jobs[task.job.0 as usize]
     }
 
+    pub(super) fn needs(&self, task: TaskId) -> TaskNeeds {
+        let job = self.job_of(task);
+        let memory_gib = job.row_memory_gib.get(task.index as usize).copied().unwrap_or(job.memory_gib);
+        TaskNeeds { memory_gib, ..job.shared_needs() }
+    }
+
     pub(super) fn duration_ms(&self, task: TaskId) -> u64 {
         self.job_of(task).durations_ms[task.index as usize]
     }
@@ -125,7 +162,8 @@ impl Mix {
         let spec = |job: &MixJob| {
             let mean_ms = job.durations_ms.iter().sum::<u64>() / job.durations_ms.len() as u64;
             JobSpec {
-                request: job.request(),
+                request: job.shared_needs().request(),
+                row_limits: (!job.row_memory_gib.is_empty()).then(|| SharedRowLimits(Arc::new(job.clone()))),
                 priority: job.priority,
                 dependencies: job.dependencies.clone(),
                 expected_duration: self.has_history.then_some(Duration::from_millis(mean_ms)),

@@ -195,6 +195,25 @@ fn distant_host_queues_short_tasks_beside_large_one() {
 }
 
 #[test]
+fn distant_host_queues_short_tasks_while_large_ones_wait() {
+    let long_tasks = MixJob { durations_ms: vec![5_000; 4], ..job(0) };
+    for (large, free_cores) in [
+        (MixJob { devices: 1, ..long_tasks.clone() }, 3),
+        (MixJob { memory_gib: 3, ..long_tasks.clone() }, 3),
+        (MixJob { cpus: 3, ..long_tasks }, 1),
+    ] {
+        for duration_ms in [50, 500] {
+            let short =
+                MixJob { durations_ms: vec![duration_ms; free_cores * 20_000 / duration_ms as usize], ..job(0) };
+            let mix = Mix { latency_ms: 150, ..Mix::on(&[host(4)]).with(short).with(large.clone()) };
+            // Each large task needs a round trip.
+            let makespan_ms = makespan_ms(&run(&mix));
+            assert!(makespan_ms < 21_500, "{makespan_ms} ms with tasks of {duration_ms} ms beside {large:?}");
+        }
+    }
+}
+
+#[test]
 fn deep_queue_is_recalled_when_its_tasks_turn_out_long() {
     let misleading_job = MixJob { durations_ms: [vec![1; 5], vec![1_000; 60]].concat(), ..job(0) };
     let mix = Mix::on(&[host(2)]).with_chain(4, &MixJob { priority: 1, ..job(1) }).with(misleading_job);

@@ -43,7 +43,7 @@ fn earliest_start_ms(mix: &Mix, schedule: &Schedule, task: TaskId, host: usize, 
     }
     let fits_at = |time_ms: &u64| {
         let running = schedule.iter().filter(|(_, run)| run.host == host && run.end_ms > *time_ms);
-        mix.hosts[host].fits(mix.job_of(task), running.map(|(other, _)| mix.job_of(*other)))
+        mix.hosts[host].fits(mix.needs(task), running.map(|(other, _)| mix.needs(*other)))
     };
     schedule.values().map(|run| run.end_ms).filter(|end_ms| *end_ms > ready_ms).chain([ready_ms]).filter(fits_at).min()
 }

@@ -1,5 +1,7 @@
 //! Runs a mix on the real manager in virtual time, and checks the rules of backfilling after every event.
 
+use titan_proto::message::SlotLimit;
+
 use super::*;
 use crate::scheduler::Reservation;
 use crate::state::queue::QueueEntry;
@@ -19,11 +21,10 @@ enum Event {
     Worker(WorkerId, WorkerEvent),
 }
 
-#[derive(Clone, Copy)]
 enum WorkerEvent {
     Start(AttemptId, TaskId),
     Recall(AttemptId),
-    LimitSlots(Option<u32>),
+    LimitSlots(Option<SlotLimit>),
     InputsFetched,
     Exited(AttemptId),
 }
@@ -34,7 +35,16 @@ struct VirtualWorker {
     /// Each attempt's task, and the time at which its inputs arrive.
     queued: BTreeMap<AttemptId, (TaskId, u64)>,
     running: BTreeMap<AttemptId, TaskId>,
-    max_slots: Option<u32>,
+    limit: Option<SlotLimit>,
+}
+
+impl VirtualWorker {
+    fn is_within_limit(&self, attempt: AttemptId) -> bool {
+        self.limit.as_ref().is_none_or(|SlotLimit { shared_slots, dedicated_attempts }| {
+            let shared_count = self.running.keys().filter(|other| !dedicated_attempts.contains(other)).count();
+            dedicated_attempts.contains(&attempt) || shared_count < *shared_slots as usize
+        })
+    }
 }
 
 struct MixRun<'a> {
@@ -120,7 +130,7 @@ impl MixRun<'_> {
                 let event = match message {
                     ToAgent::Start { attempt, task, .. } => WorkerEvent::Start(attempt, task),
                     ToAgent::Recall { attempt } => WorkerEvent::Recall(attempt),
-                    ToAgent::LimitSlots { max_slots } => WorkerEvent::LimitSlots(max_slots),
+                    ToAgent::LimitSlots(limit) => WorkerEvent::LimitSlots(limit),
                     _ => continue,
                 };
                 self.push(self.mix.latency_ms, Event::Worker(worker, event));
@@ -149,7 +159,7 @@ impl MixRun<'_> {
                 let outcome = AttemptOutcome::Completed(ResultSummary { run_time_us, ..RESULT_SUMMARY });
                 self.send(id, ToManager::Finished { attempt, outcome, process: None });
             }
-            WorkerEvent::LimitSlots(max_slots) => worker.max_slots = max_slots,
+            WorkerEvent::LimitSlots(limit) => worker.limit = limit,
             WorkerEvent::InputsFetched => {}
         }
         self.start_attempts(id);
@@ -157,13 +167,15 @@ impl MixRun<'_> {
 
     fn start_attempts(&mut self, id: WorkerId) {
         let (mix, host) = (self.mix, id.0 as usize);
-        while self.workers[host].running.len() < self.workers[host].max_slots.unwrap_or(mix.hosts[host].cores) as usize
-        {
+        while self.workers[host].running.len() < mix.hosts[host].cores as usize {
             let worker = &mut self.workers[host];
-            let Some(entry) = worker.queued.first_entry().filter(|entry| entry.get().1 <= self.now_ms) else { return };
-            let (attempt, (task, _)) = entry.remove_entry();
-            let running_jobs = worker.running.values().map(|task| mix.job_of(*task));
-            assert!(mix.hosts[host].fits(mix.job_of(task), running_jobs), "{task} overcommits {id:?}");
+            let mut fetched = worker.queued.iter().filter(|(_, (_, arrival_ms))| *arrival_ms <= self.now_ms);
+            let Some((&attempt, &(task, _))) = fetched.find(|(attempt, _)| worker.is_within_limit(**attempt)) else {
+                return;
+            };
+            worker.queued.remove(&attempt);
+            let running_needs = worker.running.values().map(|task| mix.needs(*task));
+            assert!(mix.hosts[host].fits(mix.needs(task), running_needs), "{task} overcommits {id:?}");
             worker.running.insert(attempt, task);
             let run = TaskRun { host, start_ms: self.now_ms, end_ms: self.now_ms + mix.duration_ms(task) };
             assert!(self.schedule.insert(task, run).is_none(), "{task} runs twice");
@@ -197,12 +209,16 @@ impl MixRun<'_> {
             });
             let is_used = self.harness.assignments().iter().any(|Assignment { task, worker: id, .. }| {
                 let is_as_large = concurrency(*task) <= concurrency(*holder) || workers.len() < self.mix.hosts.len();
-                queue.entry_of(*task) == reservation.entry || has_priority(*task) || (id == worker && is_as_large)
+                let is_reserving = task == holder || queue.entry_of(*task) == reservation.entry;
+                is_reserving || has_priority(*task) || (id == worker && is_as_large)
             });
             let has_started_task =
                 self.newest_attempts.get(&(*worker, reservation.entry)).copied() > reservation.last_earlier_attempt;
+            // A job's rows start in order, also if an earlier one becomes ready later.
+            let follows_earlier_row =
+                jobs.rows_differ(holder.job) && queue.head_of(reservation.entry).is_some_and(|head| head < *holder);
             assert!(
-                is_kept_or_replaced || is_used || has_started_task,
+                is_kept_or_replaced || is_used || has_started_task || follows_earlier_row,
                 "{holder} has lost its reservation on {worker:?}"
             );
         }
@@ -222,23 +238,26 @@ impl MixRun<'_> {
                     worker.attempts.iter().any(|attempt| Some(*attempt) <= reservation.last_earlier_attempt);
                 assert!(has_earlier_attempt, "{holder} waits for later attempts on {id:?}");
             }
-            let jobs_after = |last_attempt: Option<AttemptId>| {
-                let attempts = worker.attempts.iter().filter(move |attempt| Some(**attempt) > last_attempt);
-                attempts.map(|attempt| self.mix.job_of(workers.attempt(*attempt).task))
+            let needs_after = |last_attempt: Option<AttemptId>| {
+                let attempts = worker.attempts.iter().filter(|attempt| Some(**attempt) > last_attempt);
+                let (mut shared, dedicated): (Vec<_>, Vec<_>) = attempts
+                    .map(|attempt| self.mix.needs(workers.attempt(*attempt).task))
+                    .partition(|needs| needs.request().needs_only_slot());
+                // The others are queued.
+                shared.truncate(worker.usage.shared_slots as usize);
+                shared.into_iter().chain(dedicated)
             };
             for task in self.harness.manager.jobs.ids().filter_map(|job| queue.first_fresh(job)) {
-                let job = self.mix.job_of(task);
+                let needs = self.mix.needs(task);
                 let leaves_room = reservations.iter().all(|(_, reservation, holder)| {
-                    let reserving_job = self.mix.job_of(*holder);
-                    let other_jobs = jobs_after(reservation.last_earlier_attempt)
-                        .filter(|other| other.request() != reservation.request);
-                    host.fits(
-                        reserving_job,
-                        other_jobs.chain(vec![reserving_job; reservation.task_count - 1]).chain([job]),
-                    )
+                    let reserved = self.mix.needs(*holder);
+                    let later_needs = || needs_after(reservation.last_earlier_attempt);
+                    let started_count = later_needs().filter(|other| *other == reserved).count();
+                    let other_reserving = vec![reserved; reservation.task_count.saturating_sub(started_count + 1)];
+                    host.fits(reserved, later_needs().chain(other_reserving).chain([needs]))
                 });
                 assert!(
-                    !(host.fits(job, jobs_after(None)) && leaves_room),
+                    !(host.fits(needs, needs_after(None)) && leaves_room),
                     "{task} waits although it could use {id:?}"
                 );
             }
