@@ -153,8 +153,16 @@ impl Manager {
         remaining_hosts.take(required_host_count).count() < required_host_count
     }
 
-    /// Returns true if no worker can run any of the remaining tasks, and nothing in progress can change that. Ready
-    /// service replicas do not count as work in progress.
+    /// Returns true if the batch waits for an attempt, a host, a retry or more tasks. Ready replicas do not count.
+    pub(super) fn has_work_in_progress(&self) -> bool {
+        self.workers.attempts().values().any(|assignment| self.services.ready_replica(assignment.task).is_none())
+            || self.fencing.has_holds()
+            || self.hosts.starting().next().is_some()
+            || !self.retries.delayed().is_empty()
+            || self.jobs.has_open_jobs()
+    }
+
+    /// Returns true if no worker can run any of the remaining tasks, and nothing in progress can change that.
     pub(super) fn has_only_unplaceable_tasks(&self) -> bool {
         if self.hosts.is_empty() || self.jobs.is_empty() {
             return false;
@@ -162,13 +170,7 @@ impl Manager {
         let lacks_worker = |task: TaskId| !self.workers.values().any(|worker| self.cluster().can_run(task, worker));
         let is_missing_replica =
             |task: &TaskId| self.services.contains(task.job) && !self.services.is_up(task.job) && lacks_worker(*task);
-        let may_make_progress =
-            self.workers.attempts().values().any(|assignment| self.services.ready_replica(assignment.task).is_none())
-                || self.fencing.has_holds()
-                || self.hosts.starting().next().is_some()
-                || !self.retries.delayed().is_empty()
-                || self.jobs.has_open_jobs();
-        if may_make_progress {
+        if self.has_work_in_progress() {
             return false;
         }
         let missing_services: BTreeSet<JobId> =

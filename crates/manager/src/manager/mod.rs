@@ -130,7 +130,8 @@ impl Manager {
                 self.place_tasks();
             }
             // Placement stops at a row that fits no worker.
-            if !self.skip_oversized_rows() {
+            let has_skipped_rows = self.skip_oversized_rows();
+            if !has_skipped_rows && !self.fail_task_blocked_by_services() {
                 break;
             }
         }

@@ -8,7 +8,8 @@ use titan_proto::message::MAX_REASON_CHARS;
 
 use super::Manager;
 use crate::event::{AGENT_LABELS, HostId, LabelConstraint, ResourceRequest, WorkerCapacity};
-use crate::worker::Worker;
+use crate::scheduler::Eligibility;
+use crate::worker::{AssignedAttempt, Worker};
 
 /// Maximum number of hosts to list in an error message.
 const MAX_LISTED_HOSTS: usize = 8;
@@ -39,6 +40,45 @@ impl Manager {
             }
         }
         !unschedulable_tasks.is_empty()
+    }
+
+    /// Fails a task that waits for the resources of services, if these can only stop after it. Returns true if it did.
+    pub(super) fn fail_task_blocked_by_services(&mut self) -> bool {
+        if self.services.is_empty() || !self.is_deadlocked_by_services() {
+            return false;
+        }
+        // Without a task that keeps a service running, the others may be able to run.
+        let Some(task) = self.queue.heads().min_by_key(|task| !self.jobs[task.job].involves_service) else {
+            return false;
+        };
+        let request = format_request(&self.jobs.request(task));
+        self.queue.remove(task);
+        let reason = format!("no host meets the task's requirements ({request}) while the services are running");
+        self.fail_task(task, reason, None);
+        true
+    }
+
+    fn is_deadlocked_by_services(&self) -> bool {
+        let is_stopping_replica = |attempt: &AssignedAttempt| !self.services.is_running(attempt.task.job);
+        let may_change = self.has_work_in_progress()
+            || self.controls.is_paused
+            || !self.jobs.commits().is_empty()
+            || self.fencing.is_reopening()
+            || self.workers.attempts().values().any(is_stopping_replica);
+        let waits_for_replicas = |task: TaskId| {
+            self.may_start(task)
+                && self.is_blocked_by_replicas(task)
+                && self.unreachable_host_for(&self.jobs.request(task)).is_none()
+        };
+        let is_reading_rows = || self.jobs.possibly_unfinished().any(|(job, _)| self.needs_rows(job));
+        !may_change && !self.queue.is_empty() && self.queue.heads().all(waits_for_replicas) && !is_reading_rows()
+    }
+
+    /// Returns true if some workers could run a task, but replicas leave too little on each of them.
+    pub(super) fn is_blocked_by_replicas(&self, task: TaskId) -> bool {
+        let request = self.jobs.request(task);
+        let mut workers = self.workers.values().filter(|worker| self.cluster().can_run(task, worker)).peekable();
+        workers.peek().is_some() && workers.all(|worker| self.planner().is_blocked_by_replicas(worker, &request))
     }
 
     /// Returns true if a task heads the queue of a job whose rows differ.

@@ -253,8 +253,7 @@ impl Manager {
             let spec = &self.jobs[task.job].spec;
             let request_text = format_request(&self.jobs.request(task));
             let task_number = u64::from(task.index) + 1;
-            let mut workers = self.workers.values().filter(|worker| self.cluster().can_run(task, worker));
-            if workers.all(|worker| self.planner().is_blocked_by_replicas(worker, &self.jobs.request(task))) {
+            if self.is_blocked_by_replicas(task) {
                 reasons.push(format!(
                     "task {task_number} of {} ({request_text}) fits on no host while the services are running",
                     spec.name

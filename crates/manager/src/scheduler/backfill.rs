@@ -174,22 +174,25 @@ impl<E: Eligibility> Planner<'_, E> {
         })
     }
 
-    /// Returns true if a replica would take the only worker that a queued task can use. The replica may run until that
-    /// task has finished, so the task must go first.
+    /// Returns true if a replica would take the only worker that a task can use. The replica may run until that task
+    /// has finished, so the task must go first. That is possible if it is ready, or does not depend on any service.
     pub(crate) fn would_block_task(&self, replica_request: &ResourceRequest, id: WorkerId) -> bool {
-        let worker = &self.view.workers[&id];
+        let SchedulerView { jobs, queue, workers, .. } = self.view;
+        let worker = &workers[&id];
         let mut usage = self.usage_after(worker, worker.newest_attempt());
         usage.add(replica_request);
-        self.view.queue.heads().filter(|task| self.eligibility.may_start(*task)).any(|task| {
-            let request = self.view.jobs.request(task);
-            let is_suitable = self.eligibility.worker_filter(task);
-            let usable_workers = self
-                .view
-                .workers
-                .iter()
-                .filter(|(_, other)| is_suitable(other) && self.fits_when_idle(other, &request, []));
-            !worker.has_room(&usage, &request) && usable_workers.map(|(other_id, _)| other_id).eq([id])
-        })
+        let is_blocked = |request: &ResourceRequest, is_suitable: &dyn Fn(&Worker) -> bool| {
+            let usable_workers =
+                workers.iter().filter(|(_, other)| is_suitable(other) && self.fits_when_idle(other, request, []));
+            !worker.has_room(&usage, request) && usable_workers.map(|(other_id, _)| other_id).eq([id])
+        };
+        let mut ready_tasks = queue.heads().filter(|task| self.eligibility.may_start(*task));
+        let mut later_requests = jobs
+            .possibly_unfinished()
+            .filter(|(id, job)| !job.involves_service && u64::from(job.pending_count) > queue.fresh_len(*id))
+            .map(|(_, job)| &job.spec.request);
+        ready_tasks.any(|task| is_blocked(&jobs.request(task), &self.eligibility.worker_filter(task)))
+            || later_requests.any(|request| is_blocked(request, &|other| other.capacity.satisfies(request)))
     }
 
     /// Returns true if the replicas on a worker leave too little for a request, however long it waits.

@@ -4,6 +4,7 @@ use std::collections::VecDeque;
 
 use titan_proto::message::{GpuStatus, SlotLimit};
 
+use super::services::Port;
 use super::*;
 use crate::config::LoadLimit;
 use crate::event::{LabelConstraint, ServiceSpec};
@@ -244,6 +245,31 @@ fn service_waits_for_task_that_cannot_run_beside_it() {
     harness.submit_all(vec![service_requesting(2), job_requesting(TaskCount(1), cpus(4)), user]);
     assert_eq!(harness.join(WORKER_1, SlotCount(4)).assigned_tasks(), [task_in(JOB_1, 0)]);
     assert_eq!(harness.complete(WORKER_1, attempt(1)).assigned_tasks(), [task(0)]);
+}
+
+#[test]
+fn service_waits_for_large_task_that_is_not_ready_yet() {
+    let large = JobSpec { dependencies: vec![after_job(JOB_1)], ..job_requesting(TaskCount(1), cpus(4)) };
+    let user = JobSpec { dependencies: vec![after_job(JOB_0), after_job(JOB_2)], ..test_job(TaskCount(1)) };
+    let mut harness = ManagerHarness::new();
+    harness.submit_all(vec![service_requesting(2), test_job(TaskCount(1)), large, user]);
+    assert_eq!(harness.join(WORKER_1, SlotCount(4)).assigned_tasks(), [task_in(JOB_1, 0)]);
+    assert_eq!(harness.complete(WORKER_1, attempt(1)).assigned_tasks(), [task_in(JOB_2, 0)]);
+    assert_eq!(harness.complete(WORKER_1, attempt(2)).assigned_tasks(), [task(0)]);
+}
+
+#[test]
+fn task_fails_if_it_cannot_run_beside_its_own_service() {
+    let user = |cores| JobSpec { dependencies: vec![after_job(JOB_0)], ..job_requesting(TaskCount(1), cpus(cores)) };
+    let mut harness = ManagerHarness::new();
+    harness.submit_all(vec![service_requesting(2), user(4), user(2)]).join(WORKER_1, SlotCount(4));
+    harness.start(WORKER_1, attempt(1)).mark_ready(WORKER_1, attempt(1), Port(80));
+    assert_eq!(harness.assigned_tasks(), [task_in(JOB_2, 0)]);
+    assert_eq!(harness.manager.counts().failed, 0, "the user can still add a host");
+    harness.complete(WORKER_1, attempt(2));
+    let expected_reason = "no host meets the task's requirements (4 cores) while the services are running";
+    assert_eq!(harness.delivered_outcomes()[1].reason.as_deref(), Some(expected_reason));
+    assert!(harness.has_sent_retire(attempt(1)));
 }
 
 #[test]

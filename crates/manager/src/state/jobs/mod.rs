@@ -4,6 +4,7 @@
 //! stored in other components.
 
 mod dependencies;
+mod durations;
 mod joins;
 mod requests;
 mod tasks;
@@ -43,6 +44,8 @@ pub(crate) struct ManagedJob {
     pub(crate) failure_cause_index: Option<u32>,
     /// Jobs that depend on this one.
     pub(crate) dependents: Vec<DependentJob>,
+    /// Whether the job is a service or depends on one, directly or not.
+    pub(crate) involves_service: bool,
     /// The progress of the dependencies that have key columns, by the dependency's index.
     pub(crate) joins: BTreeMap<usize, JoinProgress>,
     /// Whether the job's dependencies on entire jobs allow its tasks to start.
@@ -66,12 +69,6 @@ impl ManagedJob {
     /// Returns true if the job is closed and all of its tasks are in a final state.
     pub(crate) fn is_finished(&self) -> bool {
         self.spec.is_closed && self.finished_count as usize == self.tasks.len()
-    }
-
-    /// Returns the mean run time of the completed tasks, or else that of an earlier run. A service has none.
-    pub(crate) fn estimated_duration(&self) -> Option<Duration> {
-        let (total, count) = self.run_times;
-        total.checked_div(count).or(self.spec.expected_duration).filter(|_| self.spec.service.is_none())
     }
 
     pub(crate) fn depends_on(&self, upstream: JobId) -> bool {
@@ -135,6 +132,8 @@ impl JobTable {
             assert!(upstream < job, "a job can only depend on earlier jobs");
             self.job_mut(upstream).dependents.push(DependentJob { job, dependency_index, is_per_task, allows_failure });
         }
+        let involves_service =
+            spec.service.is_some() || spec.dependencies.iter().any(|dependency| self[dependency.job].involves_service);
         let raises = schedule.memory_raises.remove(&job).unwrap_or_default();
         let row_table = spec.row_limits.clone().map(|source| Box::new(RowTable::new(source, raises)));
         self.jobs.push(ManagedJob {
@@ -145,6 +144,7 @@ impl JobTable {
             finished_count: 0,
             failure_cause_index: None,
             dependents: Vec::new(),
+            involves_service,
             joins: BTreeMap::new(),
             gate: DependencyGate::Waiting,
             satisfied_prefix_len: 0,
@@ -304,40 +304,6 @@ impl JobTable {
         });
     }
 
-    /// Records for how long a completed task has run, which is zero if it was reused.
-    pub(crate) fn record_run_time(&mut self, job: JobId, run_time: Duration) {
-        let (total, count) = &mut self.job_mut(job).run_times;
-        *total = total.saturating_add(run_time);
-        *count = count.saturating_add(u32::from(!run_time.is_zero()));
-    }
-
-    /// Records the time from a task's start to the arrival of its result.
-    pub(crate) fn record_duration(&mut self, job: JobId, duration: Duration) {
-        let round_trip = self.max_round_trip;
-        let durations = &mut self.job_mut(job).durations;
-        let old_depth = durations.queue_depth(round_trip);
-        durations.record(duration);
-        let new_depth = durations.queue_depth(round_trip);
-        if new_depth != old_depth {
-            *self.job_count_by_queue_depth.entry(new_depth).or_default() += 1;
-            match self.job_count_by_queue_depth.get_mut(&old_depth) {
-                Some(job_count @ 2..) => *job_count -= 1,
-                _ => drop(self.job_count_by_queue_depth.remove(&old_depth)),
-            }
-        }
-    }
-
-    pub(crate) fn set_max_round_trip(&mut self, round_trip: Duration) {
-        self.max_round_trip = round_trip;
-        self.job_count_by_queue_depth.clear();
-        for job in &self.jobs {
-            let depth = job.durations.queue_depth(round_trip);
-            if depth > 1 {
-                *self.job_count_by_queue_depth.entry(depth).or_default() += 1;
-            }
-        }
-    }
-
     /// Records that a job's setup failed on a host. Returns true if the host was not already excluded.
     pub(crate) fn exclude_host(&mut self, job: JobId, host: HostId, reason: String) -> bool {
         let is_new = self.job_mut(job).excluded_hosts.insert(host, reason).is_none();
@@ -433,11 +399,6 @@ impl JobTable {
     /// Returns the smallest memory per slot that any job requires.
     pub(crate) fn min_slot_memory_bytes(&self) -> u64 {
         self.min_slot_memory_bytes.unwrap_or(0)
-    }
-
-    /// Returns the largest number of queued attempts per slot that any job allows on any worker.
-    pub(crate) fn max_queue_depth(&self) -> u32 {
-        self.job_count_by_queue_depth.last_key_value().map_or(1, |(depth, _)| *depth)
     }
 
     fn job_mut(&mut self, job: JobId) -> &mut ManagedJob {
