@@ -7,8 +7,6 @@
 
 #![expect(missing_docs, reason = "self-explanatory fields are not documented")]
 
-use std::collections::BTreeSet;
-
 use serde::{Deserialize, Serialize};
 
 use crate::command::{AttemptLimits, CommandJob, CommandTask, ProcessExit};
@@ -89,8 +87,8 @@ pub enum ToAgent {
 pub struct SlotLimit {
     /// Maximum number of running attempts that are not in `dedicated_attempts`.
     pub shared_slots: u32,
-    /// The attempts that have resources of their own. They overtake the queue.
-    pub dedicated_attempts: BTreeSet<AttemptId>,
+    /// The attempts that have resources of their own, in ascending order. They overtake the queue.
+    pub dedicated_attempts: Vec<AttemptId>,
 }
 
 /// An attempt that an agent still holds from a previous manager, because it is running or its outcome is

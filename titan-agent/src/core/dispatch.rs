@@ -73,7 +73,7 @@ impl Agent {
     }
 
     fn is_dedicated(&self, attempt: AttemptId) -> bool {
-        self.slot_limit.as_ref().is_some_and(|limit| limit.dedicated_attempts.contains(&attempt))
+        self.slot_limit.as_ref().is_some_and(|limit| limit.dedicated_attempts.binary_search(&attempt).is_ok())
     }
 
     /// Returns false if an attempt needs a shared slot, and all of them are in use.
