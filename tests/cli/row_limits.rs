@@ -52,6 +52,14 @@ fn hint_doubles_timeout_of_failed_row() {
 }
 
 #[test]
+fn hint_does_not_lower_limit_of_another_failed_row() {
+    TestEnv::new()
+        .run_sh("$titan map --timeout {1} -s 'test {2} = slow && sleep 600' ::: 1h 600ms :::+ broken slow")
+        .assert_exit_code(1)
+        .assert_stderr_contains("resume --retry-failed --timeout 3600s ");
+}
+
+#[test]
 fn memory_grows_without_retries_and_survives_resume() {
     let env = TestEnv::new();
     env.write("hungry", HUNGRY_SCRIPT);

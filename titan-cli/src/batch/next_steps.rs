@@ -85,7 +85,8 @@ impl FinalReport<'_> {
             .or_else(|| missing_file_hint::suggest(batch, job, &example))
     }
 
-    /// Returns the subcommand that retries the failed tasks. It doubles any limit that they have exceeded.
+    /// Returns the subcommand that retries the failed tasks. It doubles any limit that they have exceeded. The new
+    /// limit replaces those of all rows, so it also covers the rows that have failed for other reasons.
     fn retry_subcommand(&self) -> String {
         let jobs_with = |kind: FailureKind| {
             let groups = self.summary.tally.failure_groups.as_slice().iter();
@@ -94,18 +95,18 @@ impl FinalReport<'_> {
                 .filter_map(|task| self.presenter.batch.jobs.get(task.job.0 as usize))
                 .filter(|job| job.service.is_none())
         };
-        let rows_with = |kind: FailureKind| {
-            self.presenter.progress.failure_examples.of_kind(kind).into_iter().filter_map(|example| {
-                let job = self.presenter.batch.jobs.get(example.job.0 as usize)?;
-                if job.limits.is_empty() { None } else { row_limits(job, &example) }
-            })
-        };
+        let rows = self.failed_rows();
+        let rows_with = |kind: FailureKind| rows.iter().filter(move |(other, _)| *other == kind).map(|(_, row)| row);
         let row_timeouts = rows_with(FailureKind::TimedOut).map(|row| Duration::from_millis(row.timeout_ms));
-        let row_sizes = rows_with(FailureKind::MemoryLimitExceeded).flat_map(|row| row.memory_sizes_bytes);
+        let row_sizes = rows_with(FailureKind::MemoryLimitExceeded).flat_map(|row| row.memory_sizes_bytes.clone());
         let mut subcommand = "resume --retry-failed".to_owned();
         if let Some(timeout) = jobs_with(FailureKind::TimedOut).filter_map(|job| job.timeout).chain(row_timeouts).max()
         {
-            subcommand += &format!(" --timeout {}s", (timeout.as_secs_f64() * 2.0).ceil());
+            let timeout = rows
+                .iter()
+                .map(|(_, row)| Duration::from_millis(row.timeout_ms))
+                .fold(timeout.saturating_mul(2), Duration::max);
+            subcommand += &format!(" --timeout {}s", timeout.as_secs_f64().ceil());
         }
         if let Some(bytes) =
             jobs_with(FailureKind::MemoryLimitExceeded).filter_map(Job::max_memory_bytes).chain(row_sizes).max()
@@ -117,9 +118,22 @@ impl FinalReport<'_> {
                 .filter_map(|group| self.presenter.progress.failure_examples.get(&group.reason))
                 .map(|example| example.max_rss_bytes)
                 .fold(bytes, u64::max);
-            subcommand += &format!(" --memory {}M", bytes.div_ceil(1 << 20) * 2);
+            let row_sizes_mib =
+                rows.iter().flat_map(|(_, row)| &row.memory_sizes_bytes).map(|size| size.div_ceil(1 << 20));
+            subcommand += &format!(" --memory {}M", row_sizes_mib.fold(bytes.div_ceil(1 << 20) * 2, u64::max));
         }
         subcommand
+    }
+
+    /// Returns the limits of one failed task per reason, where they are not fixed, each with the kind of failure.
+    fn failed_rows(&self) -> Vec<(FailureKind, RowLimits)> {
+        let examples = self.presenter.progress.failure_examples.all().into_iter();
+        // The limits of a row that is too large for the hosts would fail all others too.
+        let rows = examples.filter(|example| example.kind != FailureKind::NoSuitableHost).filter_map(|example| {
+            let job = self.presenter.batch.jobs.get(example.job.0 as usize).filter(|job| !job.limits.is_empty())?;
+            Some((example.kind, row_limits(job, &example)?))
+        });
+        rows.collect()
     }
 }
 

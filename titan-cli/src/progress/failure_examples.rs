@@ -26,7 +26,7 @@ pub(crate) struct FailureExample {
     pub(crate) stderr: String,
     pub(crate) job: JobId,
     pub(crate) task_index: u32,
-    kind: FailureKind,
+    pub(crate) kind: FailureKind,
     /// The values that were substituted into the task's command.
     pub(crate) values: Vec<Vec<u8>>,
     /// The task's command, quoted for pasting into a shell.
@@ -92,8 +92,8 @@ impl FailureExamples {
         Ok(())
     }
 
-    pub(crate) fn of_kind(&self, kind: FailureKind) -> Vec<FailureExample> {
-        lock(&self.0).values().filter(|example| example.kind == kind).cloned().collect()
+    pub(crate) fn all(&self) -> Vec<FailureExample> {
+        lock(&self.0).values().cloned().collect()
     }
 
     pub(crate) fn get(&self, reason: &str) -> Option<FailureExample> {
