@@ -17,6 +17,13 @@ impl Eligibility for Manager {
             && (self.jobs.is_pending(task) || !self.is_in_outage())
     }
 
+    fn startable_replicas(&self) -> impl Iterator<Item = TaskId> {
+        // Most batches have no services, and may have many heads.
+        let max_heads = if self.services.is_empty() { 0 } else { usize::MAX };
+        let replicas = self.queue.heads().take(max_heads).filter(|task| self.services.contains(task.job));
+        replicas.filter(|task| self.are_services_available(task.job) && !self.services.is_retired(task.job))
+    }
+
     fn may_use(&self, worker: &Worker) -> bool {
         // Other tasks would take all slots while the agent detects its GPUs.
         let awaits_gpus = self.jobs.requests_gpus() && worker.capacity.gpus.is_none();

@@ -229,7 +229,8 @@ impl Manager {
         (losses >= self.config.crash_limit).then(|| format!("the task lost its agent on {losses} {noun}"))
     }
 
-    fn fail_or_suspend(&mut self, task: TaskId, reason: String) {
+    /// Fails a task, unless it is a replica that a rolling update may still replace.
+    pub(super) fn fail_or_suspend(&mut self, task: TaskId, reason: String) {
         let is_suspended = self.try_suspend_replica(task, &reason);
         if !is_suspended {
             self.services.record_permanent_failure(task, &reason);

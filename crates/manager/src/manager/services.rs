@@ -14,6 +14,7 @@ use super::Manager;
 use crate::effect::{ManagerEffect, ManagerReport};
 use crate::event::WorkerId;
 use crate::saved_state::SavedState;
+use crate::scheduler::Eligibility;
 use crate::state::jobs::TaskState;
 use crate::state::services::{AddressChange, ReadyReplica};
 use crate::worker::Worker;
@@ -167,13 +168,7 @@ impl Manager {
 
     /// Returns the next queued replica that can start, with its worker.
     pub(super) fn next_replica_placement(&self) -> Option<(TaskId, WorkerId)> {
-        if self.services.is_empty() {
-            return None;
-        }
-        let replicas = self.queue.heads().filter(|task| self.services.contains(task.job));
-        let mut startable_replicas =
-            replicas.filter(|task| self.are_services_available(task.job) && !self.services.is_retired(task.job));
-        startable_replicas.find_map(|task| Some((task, self.find_replica_worker(task)?)))
+        self.startable_replicas().find_map(|task| Some((task, self.find_replica_worker(task)?)))
     }
 
     /// Returns the suitable worker with the fewest replicas of the same service. Ties go to the worker with the fewest

@@ -8,7 +8,6 @@ use titan_proto::message::MAX_REASON_CHARS;
 
 use super::Manager;
 use crate::event::{AGENT_LABELS, HostId, LabelConstraint, ResourceRequest, WorkerCapacity};
-use crate::scheduler::Eligibility;
 use crate::worker::{AssignedAttempt, Worker};
 
 /// Maximum number of hosts to list in an error message.
@@ -34,9 +33,7 @@ impl Manager {
         for &representative in &unschedulable_tasks {
             let reason = self.unschedulable_reason(representative);
             for task in self.queue.take_class(representative) {
-                if !self.try_suspend_replica(task, &reason) {
-                    self.fail_task(task, reason.clone(), None);
-                }
+                self.fail_or_suspend(task, reason.clone());
             }
         }
         !unschedulable_tasks.is_empty()
@@ -44,18 +41,25 @@ impl Manager {
 
     /// Fails a task that waits for the resources of services, if these can only stop after it. Returns true if it did.
     pub(super) fn fail_task_blocked_by_services(&mut self) -> bool {
-        if self.services.is_empty() || !self.is_deadlocked_by_services() {
+        // A batch of services alone runs until it is stopped, and the user may add hosts.
+        if self.services.is_empty() || !self.services.has_non_service_jobs() || !self.is_deadlocked_by_services() {
             return false;
         }
         // Without a task that keeps a service running, the others may be able to run.
-        let Some(task) = self.queue.heads().min_by_key(|task| !self.jobs[task.job].involves_service) else {
+        let Some(task) = self.awaited_tasks().min_by_key(|task| !self.jobs[task.job].involves_service) else {
             return false;
         };
         let request = format_request(&self.jobs.request(task));
         self.queue.remove(task);
         let reason = format!("no host meets the task's requirements ({request}) while the services are running");
-        self.fail_task(task, reason, None);
+        self.fail_or_suspend(task, reason);
         true
+    }
+
+    /// Returns the heads of the queue, except those that wait for a service, and the replicas that none waits for.
+    fn awaited_tasks(&self) -> impl Iterator<Item = TaskId> {
+        let has_its_services = |task: &TaskId| self.services_of(task.job).all(|service| self.services.is_up(service));
+        self.queue.heads().filter(has_its_services).filter(|task| !self.services.is_up(task.job))
     }
 
     fn is_deadlocked_by_services(&self) -> bool {
@@ -64,14 +68,13 @@ impl Manager {
             || self.controls.is_paused
             || !self.jobs.commits().is_empty()
             || self.fencing.is_reopening()
+            || self.workers.healthy_count() < self.workers.len()
             || self.workers.attempts().values().any(is_stopping_replica);
         let waits_for_replicas = |task: TaskId| {
-            self.may_start(task)
-                && self.is_blocked_by_replicas(task)
-                && self.unreachable_host_for(&self.jobs.request(task)).is_none()
+            self.is_blocked_by_replicas(task) && self.unreachable_host_for(&self.jobs.request(task)).is_none()
         };
         let is_reading_rows = || self.jobs.possibly_unfinished().any(|(job, _)| self.needs_rows(job));
-        !may_change && !self.queue.is_empty() && self.queue.heads().all(waits_for_replicas) && !is_reading_rows()
+        !may_change && self.awaited_tasks().all(waits_for_replicas) && !is_reading_rows()
     }
 
     /// Returns true if some workers could run a task, but replicas leave too little on each of them.

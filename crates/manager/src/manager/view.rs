@@ -270,11 +270,16 @@ impl Manager {
         {
             let spec = &self.jobs[task.job].spec;
             let request_text = format_request(&spec.request);
-            if !request_text.is_empty() && reasons.len() < MAX_WAIT_REASONS && self.find_replica_worker(task).is_none()
+            if request_text.is_empty() || reasons.len() >= MAX_WAIT_REASONS || self.find_replica_worker(task).is_some()
             {
-                reasons
-                    .push(format!("{} is waiting for a host with enough free resources ({request_text})", spec.name));
+                continue;
             }
+            let yields_to_task = self.workers.iter().any(|(id, worker)| {
+                self.cluster().can_run(task, worker) && self.planner().would_block_task(&spec.request, id)
+            });
+            let cause =
+                if yields_to_task { "tasks that cannot run beside it" } else { "a host with enough free resources" };
+            reasons.push(format!("{} is waiting for {cause} ({request_text})", spec.name));
         }
     }
 

@@ -35,7 +35,7 @@ impl<E: Eligibility> Planner<'_, E> {
             let unreserved_count = unreserved_counts.entry(*entry).or_insert_with(|| self.waiting_count(*entry));
             let is_usable = |(task, worker): (TaskId, &Worker)| {
                 *self.view.jobs.request(task) == *request
-                    && self.eligibility.may_start(task)
+                    && (self.eligibility.may_start(task) || self.is_waiting_replica(task, id))
                     && self.eligibility.worker_filter(task)(worker)
                     && self.fits_when_idle(worker, request, [])
             };
@@ -92,7 +92,11 @@ impl<E: Eligibility> Planner<'_, E> {
             |other: &Reservation| self.holder(other).is_none_or(|holder| self.priority(holder) < self.priority(task));
         let is_reservable = |id: WorkerId, worker: &Worker| {
             let others = table.on(id).iter().filter(|other| !has_lower_priority(other));
-            !table.contains(id, entry) && is_suitable(worker) && self.fits_when_idle(worker, &request, others)
+            let lacks_resources = || !worker.has_free_resources(&worker.usage, &request);
+            !table.contains(id, entry)
+                && is_suitable(worker)
+                && self.fits_when_idle(worker, &request, others)
+                && (!request.is_slotless || (lacks_resources() && self.is_waiting_replica(task, id)))
         };
         if !is_reservable(contested_worker, &self.view.workers[&contested_worker]) {
             return None;
@@ -174,6 +178,12 @@ impl<E: Eligibility> Planner<'_, E> {
         })
     }
 
+    /// Returns true if a task is a replica that would start on a worker once that has the resources.
+    fn is_waiting_replica(&self, task: TaskId, id: WorkerId) -> bool {
+        self.eligibility.startable_replicas().any(|replica| replica == task)
+            && !self.would_block_task(&self.view.jobs.request(task), id)
+    }
+
     /// Returns true if a replica would take the only worker that a task can use. The replica may run until that task
     /// has finished, so the task must go first. That is possible if it is ready, or does not depend on any service.
     pub(crate) fn would_block_task(&self, replica_request: &ResourceRequest, id: WorkerId) -> bool {
@@ -189,10 +199,10 @@ impl<E: Eligibility> Planner<'_, E> {
         let mut ready_tasks = queue.heads().filter(|task| self.eligibility.may_start(*task));
         let mut later_requests = jobs
             .possibly_unfinished()
-            .filter(|(id, job)| !job.involves_service && u64::from(job.pending_count) > queue.fresh_len(*id))
-            .map(|(_, job)| &job.spec.request);
+            .filter(|(_, job)| !job.involves_service && !job.is_finished())
+            .map(|(job, _)| jobs.largest_request(job));
         ready_tasks.any(|task| is_blocked(&jobs.request(task), &self.eligibility.worker_filter(task)))
-            || later_requests.any(|request| is_blocked(request, &|other| other.capacity.satisfies(request)))
+            || later_requests.any(|request| is_blocked(&request, &|other| other.capacity.satisfies(&request)))
     }
 
     /// Returns true if the replicas on a worker leave too little for a request, however long it waits.

@@ -1,7 +1,7 @@
 //! Decides which queued task starts next, and on which worker.
 //!
 //! The scheduler reads a [`SchedulerView`] and returns [`Decision`]s, which the manager carries out. It knows nothing
-//! of failures, services or recovery: [`Eligibility`] determines which tasks and workers it may use.
+//! of failures or recovery: [`Eligibility`] determines which tasks and workers it may use.
 //!
 //! - [`estimates`]: how long each job takes, and how many of its tasks the cluster can run at once.
 //! - [`ranking`]: the order of the jobs, which follows from those estimates.
@@ -52,6 +52,10 @@ pub(crate) struct SchedulerView<'a> {
 pub(crate) trait Eligibility {
     /// Returns true if a queued task waits for nothing but a worker.
     fn may_start(&self, task: TaskId) -> bool;
+
+    /// Returns the queued replicas that wait for nothing but a worker. The manager places them itself, before any other
+    /// task, but they reserve resources like those.
+    fn startable_replicas(&self) -> impl Iterator<Item = TaskId>;
 
     /// Returns true if a worker may get any task now.
     fn may_use(&self, worker: &Worker) -> bool;

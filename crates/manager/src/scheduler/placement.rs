@@ -37,7 +37,7 @@ impl<'a, E: Eligibility> Planner<'a, E> {
             }
         }
         let (task, Candidate { id, worker, mode }) = first_fit?;
-        let overtaken_tasks = waiting_tasks.into_iter().filter(|task| {
+        let overtaken_tasks = self.eligibility.startable_replicas().chain(waiting_tasks).filter(|task| {
             self.view.jobs.is_pending(*task) && worker.capacity.satisfies(&self.view.jobs.request(*task))
         });
         let reservation =

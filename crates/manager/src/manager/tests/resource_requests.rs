@@ -4,6 +4,7 @@ use std::collections::VecDeque;
 
 use titan_proto::message::{GpuStatus, SlotLimit};
 
+use super::row_limits::job_with_sizes;
 use super::services::Port;
 use super::*;
 use crate::config::LoadLimit;
@@ -270,6 +271,39 @@ fn task_fails_if_it_cannot_run_beside_its_own_service() {
     let expected_reason = "no host meets the task's requirements (4 cores) while the services are running";
     assert_eq!(harness.delivered_outcomes()[1].reason.as_deref(), Some(expected_reason));
     assert!(harness.has_sent_retire(attempt(1)));
+}
+
+#[test]
+fn service_fails_if_it_cannot_run_beside_another() {
+    let user = JobSpec { dependencies: vec![after_job(JOB_0), after_job(JOB_1)], ..test_job(TaskCount(1)) };
+    let mut harness = ManagerHarness::new();
+    harness.submit_all(vec![service_requesting(3), service_requesting(3), user]).join(WORKER_1, SlotCount(4));
+    harness.start(WORKER_1, attempt(1)).mark_ready(WORKER_1, attempt(1), Port(80));
+    let reason = harness.delivered_outcomes().pop().and_then(|outcome| outcome.reason).unwrap();
+    assert!(reason.contains("failed permanently: no host meets the task's requirements (3 cores) while"), "{reason}");
+    assert!(harness.has_sent_retire(attempt(1)));
+}
+
+#[test]
+fn small_tasks_do_not_starve_service() {
+    let service = JobSpec { dependencies: vec![after_job(JOB_0)], ..service_requesting(3) };
+    let mut harness = ManagerHarness::new();
+    harness.submit_all(vec![test_job(TaskCount(1)), service, test_job(TaskCount(99))]).join(WORKER_1, SlotCount(4));
+    let has_started =
+        (1..=8).any(|number| harness.complete(WORKER_1, attempt(number)).assigned_tasks().contains(&task_in(JOB_1, 0)));
+    assert!(has_started, "the service waits only for the tasks that were running or queued");
+}
+
+#[test]
+fn service_waits_for_largest_row_and_last_memory_size() {
+    let request = ResourceRequest { memory_bytes: 2 << 30, is_slotless: true, ..ResourceRequest::default() };
+    let cases: [&[&[u64]]; 2] = [&[&[1], &[3]], &[&[1, 3]]];
+    for rows in cases {
+        let mut harness = ManagerHarness::new();
+        harness.submit_all(vec![JobSpec { request: request.clone(), ..service_requesting(0) }, job_with_sizes(rows)]);
+        assert!(!harness.join(WORKER_1, SlotCount(4)).assigned_tasks().contains(&task(0)));
+        assert!(harness.manager.wait_reasons()[0].text.contains("waiting for tasks that cannot run beside it"));
+    }
 }
 
 #[test]

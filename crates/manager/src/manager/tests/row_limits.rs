@@ -27,7 +27,7 @@ impl RowLimitSource for SizesGib {
     }
 }
 
-fn job_with_sizes(rows: &'static [&[u64]]) -> JobSpec {
+pub(super) fn job_with_sizes(rows: &'static [&[u64]]) -> JobSpec {
     let row_limits = Some(SharedRowLimits(Arc::new(SizesGib(rows))));
     JobSpec { row_limits, ..job_without_retries(TaskCount(rows.len() as u32)) }
 }

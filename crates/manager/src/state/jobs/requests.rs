@@ -26,13 +26,22 @@ pub(super) struct RowTable {
     rows: Vec<Row>,
     /// Lets equal rows share their storage.
     distinct_rows: BTreeSet<Row>,
+    /// The most cores and bytes of memory that any attempt can get.
+    largest: (u32, u64),
     /// By task index. A FAILED task keeps its entry, so that a retry skips the sizes that were too small.
     raises: BTreeMap<u32, Vec<MemoryRaise>>,
 }
 
 impl RowTable {
     pub(super) fn new(SharedRowLimits(source): SharedRowLimits, raises: BTreeMap<u32, Vec<MemoryRaise>>) -> Self {
-        Self { rows_differ: source.rows_differ(), source, rows: Vec::new(), distinct_rows: BTreeSet::new(), raises }
+        Self {
+            rows_differ: source.rows_differ(),
+            source,
+            rows: Vec::new(),
+            distinct_rows: BTreeSet::new(),
+            largest: (0, 0),
+            raises,
+        }
     }
 
     /// Reads the missing ones among the first `row_count` rows.
@@ -52,6 +61,10 @@ impl RowTable {
         if let Some(equal_row) = self.distinct_rows.get(&row) {
             return Arc::clone(equal_row);
         }
+        if let Ok(RowLimits { cpus, memory_sizes_bytes, .. }) = &row {
+            self.largest =
+                (self.largest.0.max(*cpus), memory_sizes_bytes.iter().copied().fold(self.largest.1, u64::max));
+        }
         let row = Arc::new(row);
         self.distinct_rows.insert(Arc::clone(&row));
         row
@@ -67,6 +80,12 @@ impl JobTable {
     /// Returns what an attempt holds, even if its task has since got more memory or has finished.
     pub(crate) fn attempt_request(&self, attempt: &AssignedAttempt) -> Cow<'_, ResourceRequest> {
         self.request_with(attempt.task.job, attempt.limits)
+    }
+
+    /// Returns a request that covers every attempt of a job's known rows.
+    pub(crate) fn largest_request(&self, job: JobId) -> Cow<'_, ResourceRequest> {
+        let largest = self[job].row_table.as_ref().map(|table| table.largest);
+        self.request_with(job, largest.map(|(cpus, memory_bytes)| AttemptLimits { cpus, memory_bytes, timeout_ms: 0 }))
     }
 
     fn request_with(&self, job: JobId, limits: Option<AttemptLimits>) -> Cow<'_, ResourceRequest> {

@@ -171,6 +171,10 @@ impl ServiceTable {
         self.services.is_empty()
     }
 
+    pub(crate) fn has_non_service_jobs(&self) -> bool {
+        self.has_non_service_jobs
+    }
+
     pub(crate) fn contains(&self, job: JobId) -> bool {
         self.services.contains_key(&job)
     }

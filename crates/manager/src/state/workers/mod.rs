@@ -312,7 +312,7 @@ mod tests {
     fn assign_attempts(workers: &mut WorkerTable, worker: u32, attempts: std::ops::Range<u32>) {
         for id in attempts.map(attempt) {
             workers.update(WorkerId(worker), |worker| {
-                worker.add_attempt(id, &ResourceRequest::default(), StartMode::Immediate)
+                worker.add_attempt(id, &ResourceRequest::default(), StartMode::Immediate);
             });
         }
         workers.check_order();
