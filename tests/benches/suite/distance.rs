@@ -19,6 +19,8 @@ const ROUND_TRIP: Duration = Duration::from_millis(300);
 const EXTRA_ROUND_TRIPS: f64 = 15.0;
 /// The same for a render, compared with one without latency.
 const EXTRA_RENDER_ROUND_TRIPS: f64 = 40.0;
+/// The same for a batch of short tasks.
+const EXTRA_SHORT_TASK_ROUND_TRIPS: f64 = 25.0;
 const FILE_BYTES: usize = 10 * MB;
 const HOSTS: &str = "--hosts alpha,beta,gamma";
 
@@ -46,10 +48,11 @@ const TRANSFERS: [[&str; 4]; 3] = [
 
 type Case = fn(&mut Suite<'_>, &Testbed) -> io::Result<()>;
 
-const CASES: [(&str, Case); 5] = [
+const CASES: [(&str, Case); 6] = [
     ("transfers", measure_transfers),
     ("render", measure_render),
     ("tasks", measure_short_tasks),
+    ("mixed", measure_mixed_tasks),
     ("commands", measure_detached_commands),
     ("reading", measure_reading),
 ];
@@ -109,7 +112,25 @@ fn measure_short_tasks(suite: &mut Suite<'_>, testbed: &Testbed) -> io::Result<(
     let baseline = round_trips(testbed, &script)?;
     testbed.client().add_latency(ROUND_TRIP, WIRE_PATH);
     let value = round_trips(testbed, &script)?;
-    add_row(suite, "400 tasks of 150 ms", value, ("no latency", baseline), 25.0);
+    add_row(suite, "400 tasks of 150 ms", value, ("no latency", baseline), EXTRA_SHORT_TASK_ROUND_TRIPS);
+    Ok(())
+}
+
+/// Tasks that wait for a device keep every host reserved, and leave three slots of each to the short ones.
+fn measure_mixed_tasks(suite: &mut Suite<'_>, testbed: &Testbed) -> io::Result<()> {
+    let host = |name| format!("[[host]]\nssh = '{name}'\nslots = 4\nresources = {{ device = 1 }}\n");
+    let job = |name, task_count, seconds| {
+        format!("[[job]]\nname = '{name}'\narray.n.range = [1, {task_count}]\nshell = 'sleep {seconds}'\n")
+    };
+    let batch_file = job("short", 720, 0.15) + &job("long", 9, 4.0) + "resources = { device = 1 }";
+    let work_dir = testbed.client().work_dir();
+    std::fs::write(work_dir.join("hosts.toml"), ["alpha", "beta", "gamma"].map(host).concat())?;
+    std::fs::write(work_dir.join("mixed.toml"), batch_file)?;
+    let script = "titan batch --cluster hosts.toml mixed.toml";
+    let baseline = round_trips(testbed, script)?;
+    testbed.client().add_latency(ROUND_TRIP, WIRE_PATH);
+    let value = round_trips(testbed, script)?;
+    add_row(suite, "Short tasks beside device tasks", value, ("no latency", baseline), EXTRA_SHORT_TASK_ROUND_TRIPS);
     Ok(())
 }
 
