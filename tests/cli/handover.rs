@@ -7,6 +7,7 @@
 
 use std::fs;
 
+use serde_json::{Value, json};
 use titan_tests::budget::BudgetPermit;
 use titan_tests::test_env::batches::{kill_titan, read_stdout, spawn_titan, task_start_counts};
 use titan_tests::test_env::shell_hosts::{
@@ -91,6 +92,28 @@ fn detached_batch_cancelled_before_first_result_reports_task_counts() {
     env.run_titan(&format!("cancel {}", batch_id.trim())).assert_exit_code(0);
     let task_counts = &env.run_titan("status --json").assert_exit_code(0).single_json_object()["tasks"];
     assert_eq!((&task_counts["total"], &task_counts["cancelled"]), (&3.into(), &3.into()));
+}
+
+#[test]
+fn detached_batch_cancelled_before_first_result_keeps_its_attempts_and_reasons() {
+    let env = TestEnv::new();
+    write_shell_cluster(&env, &["alpha"], /* slots */ 2);
+    let script = blocking_task_script(&env, /* unblocked */ 0);
+    let batch_id = env.run_sh(&format!("$titan map --detach --cluster c.toml -s '{script}' ::: 1 2 3 4"));
+    let batch_id = batch_id.assert_exit_code(0).stdout_text();
+    wait_for_task_counts(&env, /* completed */ 0, /* running */ 2);
+    env.run_titan(&format!("cancel {} 4", batch_id.trim())).assert_exit_code(0);
+    env.run_titan(&format!("cancel {}", batch_id.trim())).assert_exit_code(0);
+    let tasks = env.run_titan("tasks --json").assert_exit_code(0).json_lines();
+    let rows: Vec<Value> = tasks.iter().map(|task| json!([task["attempts"], task["host"], task["reason"]])).collect();
+    let stopped = "the batch was stopped";
+    let expected = [
+        json!([1, "alpha", stopped]),
+        json!([1, "alpha", stopped]),
+        json!([0, null, stopped]),
+        json!([0, null, "cancelled by 'titan cancel'"]),
+    ];
+    assert_eq!(rows, expected);
 }
 
 #[test]

@@ -17,14 +17,13 @@ use titan_engine::tasks::inputs::RequiredInputs;
 use titan_launch::each_host::on_each_host;
 use titan_launch::{LaunchContext, LaunchError, launcher_for};
 use titan_manager::journal::{JournalEntry, TimelineEvent};
-use titan_manager::{BatchCompletion, FinishReason, ManagerRecord};
+use titan_manager::{BatchCompletion, FinishReason};
 use titan_proto::id::Epoch;
 use titan_spec::batch::output::{LineTag, OutputOrder, OutputSettings, TaskOutputMode, Verbosity};
 use titan_store::detached::DetachRecord;
 use titan_store::dir::{BatchDir, BatchExit, OpenedBatch};
 use titan_store::end_marker::{BatchLifecycle, EndMarker};
 use titan_store::request::BatchRequest;
-use titan_store::retained_files::RetainedFileIndex;
 use titan_store::spool::retained_output;
 use titan_store::view::BatchView;
 use titan_store::{lock, view};
@@ -182,8 +181,10 @@ impl BatchHandle {
         else {
             return Ok(false);
         };
+        let mut local_entry_count = 0;
+        view::read_journal(&self.stored.path, |_| local_entry_count += 1)?;
         if let Some(updater) = client.snapshot(LogSelection::new(ResultPart::Output, FileLists::Omitted)).await? {
-            import_from_snapshot(&updater.snapshot.path, &opened.directory)?;
+            import_from_snapshot(&updater.snapshot.path, &opened.directory, local_entry_count)?;
         }
         let &EndMarker { completion, exit_code, state, at_ms } = end_marker;
         opened.directory.record_exit(BatchExit {
@@ -353,35 +354,29 @@ async fn shut_down_agents(
     Ok(cluster.hosts.iter().zip(results).filter(|(_, (_, result))| result.is_err()).map(|(host, _)| host).collect())
 }
 
-/// Copies three things from the downloaded snapshot of a detached batch to the batch's local directory: its tasks, the
-/// output of *wasted* attempts, which ended without completing their task, and the lists of files left on the hosts.
+/// Copies the entries that a snapshot has after the batch's `local_entry_count` own ones to the local directory, with the
+/// output of the attempts that ended without completing their task.
 ///
-/// `titan tasks`, `titan logs` and `titan fetch` need them after the batch has been removed from its hosts.
-fn import_from_snapshot(snapshot_dir: &Path, directory: &BatchDir) -> Result<(), Error> {
-    let existing_reports = RetainedFileIndex::read(directory.path())?.reports;
-    let recovered = view::recover_state(directory.path())?;
-    let adds_tasks = |record: &ManagerRecord| match record {
-        ManagerRecord::JobGrown { job, task_count } => *task_count > recovered.task_count(*job),
-        ManagerRecord::JobClosed { job } => !recovered.is_closed(*job),
-        ManagerRecord::ValuesAppended { first_task, .. } => first_task.index >= recovered.task_count(first_task.job),
-        _ => false,
-    };
-    view::read_journal(snapshot_dir, |entry| match &entry {
-        JournalEntry::Manager { record, .. } if adds_tasks(record) => drop(directory.journal().append([entry], None)),
-        // The first leader's entry names the jobs, if no manager has run locally.
-        JournalEntry::ManagerStarted { .. } if recovered.job_display_info.is_empty() => {
-            directory.journal().append([entry], None);
+/// Commands such as `titan tasks`, `titan logs` and `titan fetch` need them after the batch has left its hosts.
+fn import_from_snapshot(snapshot_dir: &Path, directory: &BatchDir, local_entry_count: usize) -> Result<(), Error> {
+    let mut entry_count = 0;
+    let mut new_entries = Vec::new();
+    view::read_journal(snapshot_dir, |entry| {
+        entry_count += 1;
+        if entry_count > local_entry_count {
+            new_entries.push(entry);
         }
-        JournalEntry::Timeline { event: TimelineEvent::AttemptWasted { attempt, .. }, .. }
-            if retained_output::move_discarded(snapshot_dir, directory.path(), *attempt) =>
-        {
-            directory.journal().append([entry], None);
+    })?;
+    for entry in new_entries {
+        match entry {
+            // The caller journals the exit, once the import is complete.
+            JournalEntry::ManagerExited { .. } => continue,
+            JournalEntry::Timeline { event: TimelineEvent::AttemptWasted { attempt, .. }, .. } => {
+                retained_output::move_discarded(snapshot_dir, directory.path(), attempt)?;
+            }
+            _ => {}
         }
-        JournalEntry::Timeline { event: TimelineEvent::FilesRetained { files, .. }, .. }
-            if !existing_reports.iter().any(|(_, existing)| existing == files) =>
-        {
-            directory.journal().append([entry], None);
-        }
-        _ => {}
-    })
+        directory.journal().append([entry], None);
+    }
+    Ok(())
 }

@@ -241,13 +241,14 @@ pub fn remove(batch_dir: &Path, attempt: AttemptId) -> io::Result<()> {
     }
 }
 
-/// Moves a discarded attempt's output to another batch directory. Returns `false` if there is none or the move fails.
-pub fn move_discarded(from_batch_dir: &Path, to_batch_dir: &Path, attempt: AttemptId) -> bool {
+/// Moves a discarded attempt's output to another batch directory, if it has any.
+pub fn move_discarded(from_batch_dir: &Path, to_batch_dir: &Path, attempt: AttemptId) -> io::Result<()> {
     let [from_dir, to_dir] = [from_batch_dir, to_batch_dir].map(|batch_dir| batch_dir.join(RETAINED_DIR));
-    attempt_path(&from_dir, attempt).exists()
-        && create_private_dir_all(&to_dir)
-            .and_then(|()| fs::rename(attempt_path(&from_dir, attempt), attempt_path(&to_dir, attempt)))
-            .is_ok()
+    if !attempt_path(&from_dir, attempt).exists() {
+        return Ok(());
+    }
+    create_private_dir_all(&to_dir)?;
+    fs::rename(attempt_path(&from_dir, attempt), attempt_path(&to_dir, attempt))
 }
 
 /// Opens the output of an attempt, wherever it is, for [`super::for_each_output_record`]. The output of a running
