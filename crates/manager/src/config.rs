@@ -136,7 +136,7 @@ impl ManagerConfig {
         let Some(load) = worker.load else { return self.has_load_limits() };
         let max_load_hundredths = self.max_load.map(|limit| match limit {
             LoadLimit::Absolute(hundredths) => u64::from(hundredths),
-            LoadLimit::PercentOfCores(percent) => u64::from(percent) * u64::from(worker.capacity.cores.max(1)),
+            LoadLimit::PercentOfCores(percent) => u64::from(percent) * u64::from(worker.real_cores.max(1)),
         });
         let is_low_on_memory = self.min_free_memory_bytes.is_some_and(|min_bytes| load.free_memory_bytes < min_bytes);
         is_low_on_memory || max_load_hundredths.is_some_and(|limit| u64::from(load.load_hundredths) > limit)

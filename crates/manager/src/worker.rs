@@ -50,7 +50,11 @@ pub(crate) enum StartMode {
 #[derive(Debug)]
 pub(crate) struct Worker {
     pub(crate) host: HostId,
+    /// Its cores include those that the configured slots oversubscribe, so a task that fits still does if the user
+    /// lowers the slots.
     pub(crate) capacity: WorkerCapacity,
+    /// Number of cores without oversubscription.
+    pub(crate) real_cores: u32,
     /// Number of tasks that the worker can currently run at once. A resource shortage can reduce it below the
     /// configured slots.
     pub(crate) usable_slots: u32,
@@ -99,7 +103,8 @@ impl Worker {
             host,
             usable_slots: capacity.slots,
             expires_at: capacity.allocation.as_ref().and_then(|allocation| Some(now + allocation.remaining_time?)),
-            capacity,
+            real_cores: capacity.cores,
+            capacity: WorkerCapacity { cores: capacity.usable_cores(), ..capacity },
             sent_slot_limit: None,
             liveness: Liveness::Healthy,
             last_seen: now,

@@ -106,6 +106,19 @@ fn slot_override_applies_immediately_and_to_later_workers() {
 }
 
 #[test]
+fn task_on_oversubscribed_host_still_fits_after_slots_are_lowered() {
+    let oversubscribed = || WorkerCapacity { cores: 2, ..capacity(SlotCount(4)) };
+    let job =
+        || JobSpec { request: ResourceRequest { cpus: 4, ..ResourceRequest::default() }, ..test_job(TaskCount(2)) };
+    let mut harness = ManagerHarness::new();
+    harness.join_with_capacity(WORKER_1, oversubscribed()).submit(job()).start(WORKER_1, attempt(1));
+    harness.apply(ControlCommand::SetSlots(vec![HOST_1], 2));
+    assert_eq!(harness.complete(WORKER_1, attempt(1)).assigned_tasks(), [task(1)]);
+    let mut harness = harness.crash_and_resume();
+    assert_eq!(harness.submit(job()).join_with_capacity(WORKER_1, oversubscribed()).assigned_tasks(), [task(1)]);
+}
+
+#[test]
 fn declaring_host_dead_skips_lease_wait() {
     let harness_with_unresponsive_host = || {
         let mut harness = ManagerHarness::new();
