@@ -17,15 +17,37 @@ pub struct RowLimits {
     pub timeout_ms: u64,
 }
 
+/// Why a row has no limits. Its task fails with this message.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, thiserror::Error)]
+pub enum RowError {
+    /// The task has finished, and its values are no longer in memory. The row is read again if the task is reopened.
+    #[error("the task's values are unknown")]
+    UnknownValues,
+    /// A placeholder expands to an invalid limit. The text names the option, the value and the row.
+    #[error("{0}")]
+    InvalidValue(String),
+    /// No allocation lasts as long as the task may run.
+    #[error(
+        "no host meets the task's requirements: its timeout ({timeout}) must be shorter than the allocation's time \
+         limit ({time_limit})"
+    )]
+    TimeoutTooLong {
+        /// The row's timeout, formatted for the user.
+        timeout: String,
+        /// The longest time limit, as the user specified it.
+        time_limit: String,
+    },
+}
+
 /// Computes the limits of a job's rows. The manager asks when a task is created or reopened. It must not block.
 pub trait RowLimitSource: Debug + Send + Sync {
     /// Returns false if the first attempt of every row requests just [`crate::JobSpec::request`].
     fn rows_differ(&self) -> bool;
 
-    /// Returns the limits of a row, or the reason with which its task fails.
+    /// Returns the limits of a row.
     ///
     /// `added_values` is set if the user has just added the row, whose values only the manager has so far.
-    fn limits(&self, index: u32, added_values: Option<&[Vec<u8>]>) -> Result<RowLimits, String>;
+    fn limits(&self, index: u32, added_values: Option<&[Vec<u8>]>) -> Result<RowLimits, RowError>;
 }
 
 /// A [`RowLimitSource`] that is compared by identity.

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use titan_config::cluster::{Host, Reach};
 use titan_config::units::human_duration;
-use titan_manager::{RowLimitSource, RowLimits, SharedRowLimits};
+use titan_manager::{RowError, RowLimitSource, RowLimits, SharedRowLimits};
 use titan_spec::batch::Batch;
 
 use super::command::CommandTasks;
@@ -37,18 +37,16 @@ impl RowLimitSource for CommandLimits {
         self.tasks.job.limits.has_placeholders()
     }
 
-    fn limits(&self, index: u32, added_values: Option<&[Vec<u8>]>) -> Result<RowLimits, String> {
+    fn limits(&self, index: u32, added_values: Option<&[Vec<u8>]>) -> Result<RowLimits, RowError> {
         let values = added_values.map(<[_]>::to_vec).or_else(|| self.tasks.substitution_values(index));
-        // This happens only for a task that has finished, and that is read again if it is reopened.
-        let values = values.ok_or("the task's values are unknown")?;
-        let limits = self.tasks.job.row_limits(&values, self.tasks.number(index)).map_err(|error| error.to_string())?;
+        let values = values.ok_or(RowError::UnknownValues)?;
+        let limits = self.tasks.job.row_limits(&values, self.tasks.number(index));
+        let limits = limits.map_err(|error| RowError::InvalidValue(error.to_string()))?;
         let timeout = Duration::from_millis(limits.timeout_ms);
         match &self.longest_allocation {
-            Some((time_limit, limit_text)) if timeout >= *time_limit => Err(format!(
-                "no host meets the task's requirements: its timeout ({}) must be shorter than the allocation's time \
-                 limit ({limit_text})",
-                human_duration(timeout)
-            )),
+            Some((time_limit, limit_text)) if timeout >= *time_limit => {
+                Err(RowError::TimeoutTooLong { timeout: human_duration(timeout), time_limit: limit_text.clone() })
+            }
             _ => Ok(limits),
         }
     }

@@ -226,8 +226,8 @@ impl Manager {
     /// task with retry state, raised memory or a preferred host is queued individually instead, because it may have to
     /// avoid hosts that the other tasks can use.
     pub(super) fn enqueue_or_delay(&mut self, task: TaskId) {
-        if let Some(reason) = self.jobs.row_error(task).cloned() {
-            self.fail_task(task, reason, None);
+        if let Some(error) = self.jobs.row_error(task) {
+            self.fail_task(task, error.to_string(), None);
         } else if self.retries.try_delay(task) || self.queue.contains(task) {
             // The task is now delayed, or was already queued while its previous attempt was still live.
         } else if self.jobs.is_pending(task)

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use super::*;
-use crate::row_limits::{RowLimitSource, RowLimits, SharedRowLimits};
+use crate::row_limits::{RowError, RowLimitSource, RowLimits, SharedRowLimits};
 
 const KILLED: &str = "killed: memory limit exceeded";
 
@@ -16,9 +16,9 @@ impl RowLimitSource for SizesGib {
         self.0.len() > 1
     }
 
-    fn limits(&self, index: u32, _: Option<&[Vec<u8>]>) -> Result<RowLimits, String> {
+    fn limits(&self, index: u32, _: Option<&[Vec<u8>]>) -> Result<RowLimits, RowError> {
         match self.0[index as usize] {
-            [] => Err("invalid".to_owned()),
+            [] => Err(RowError::InvalidValue("invalid".to_owned())),
             sizes => Ok(RowLimits {
                 memory_sizes_bytes: sizes.iter().map(|gib| gib << 30).collect(),
                 ..RowLimits::default()

@@ -34,9 +34,10 @@ impl JobTable {
         let new_depth = durations.queue_depth(round_trip);
         if new_depth != old_depth {
             *self.job_count_by_queue_depth.entry(new_depth).or_default() += 1;
-            match self.job_count_by_queue_depth.get_mut(&old_depth) {
-                Some(job_count @ 2..) => *job_count -= 1,
-                _ => drop(self.job_count_by_queue_depth.remove(&old_depth)),
+            if let Some(job_count @ 2..) = self.job_count_by_queue_depth.get_mut(&old_depth) {
+                *job_count -= 1;
+            } else {
+                self.job_count_by_queue_depth.remove(&old_depth);
             }
         }
     }

@@ -12,11 +12,11 @@ use titan_proto::message::JobPayload;
 use super::JobTable;
 use crate::control::ParameterValues;
 use crate::event::ResourceRequest;
-use crate::row_limits::{MemoryRaise, RowLimitSource, RowLimits, SharedRowLimits};
+use crate::row_limits::{MemoryRaise, RowError, RowLimitSource, RowLimits, SharedRowLimits};
 use crate::worker::AssignedAttempt;
 
 /// The limits of a row, or why it has none.
-type Row = Arc<Result<RowLimits, String>>;
+type Row = Arc<Result<RowLimits, RowError>>;
 
 /// The limits of one job's rows.
 #[derive(Debug)]
@@ -122,7 +122,7 @@ impl JobTable {
     }
 
     /// Returns why a task cannot run, if its row has no valid limits.
-    pub(crate) fn row_error(&self, task: TaskId) -> Option<&String> {
+    pub(crate) fn row_error(&self, task: TaskId) -> Option<&RowError> {
         self.row(task)?.err()
     }
 
@@ -174,7 +174,7 @@ impl JobTable {
         self.row_checks.pop_first()
     }
 
-    fn row(&self, task: TaskId) -> Option<Result<&RowLimits, &String>> {
+    fn row(&self, task: TaskId) -> Option<Result<&RowLimits, &RowError>> {
         Some(Result::as_ref(self[task.job].row_table.as_ref()?.rows.get(task.index as usize)?))
     }
 

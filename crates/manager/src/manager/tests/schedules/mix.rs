@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use super::*;
 use crate::event::LabelConstraint;
-use crate::row_limits::{RowLimitSource, RowLimits, SharedRowLimits};
+use crate::row_limits::{RowError, RowLimitSource, RowLimits, SharedRowLimits};
 
 #[derive(Debug, Clone, Copy)]
 pub(super) struct MixHost {
@@ -95,7 +95,7 @@ impl RowLimitSource for MixJob {
         true
     }
 
-    fn limits(&self, index: u32, _: Option<&[Vec<u8>]>) -> Result<RowLimits, String> {
+    fn limits(&self, index: u32, _: Option<&[Vec<u8>]>) -> Result<RowLimits, RowError> {
         let memory_sizes_bytes = vec![u64::from(self.row_memory_gib[index as usize]) << 30];
         Ok(RowLimits { cpus: self.cpus, memory_sizes_bytes, timeout_ms: 0 })
     }
