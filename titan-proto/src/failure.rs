@@ -21,7 +21,7 @@ pub enum FailureKind {
     CommandNotFound,
     /// The program exists, but cannot be executed.
     CannotStart,
-    /// No host has the resources or labels that the task requests.
+    /// No host has the resources or labels that the task, or a service that it needs, requests.
     NoSuitableHost,
     /// Another task has written the same output.
     OutputCollision,
@@ -49,6 +49,8 @@ pub struct FailureReason {
 impl FailureReason {
     /// Classifies a reason that was sent or stored as text.
     pub fn decode(message: &str) -> Self {
+        let is_service_too_large =
+            message.starts_with("service ") && message.contains(" failed permanently: no host meets ");
         let kind = if message.starts_with("timed out") {
             FailureKind::TimedOut
         } else if message.starts_with("killed: memory limit exceeded") {
@@ -57,7 +59,7 @@ impl FailureReason {
             FailureKind::CommandNotFound
         } else if message.contains("cannot start ") {
             FailureKind::CannotStart
-        } else if message.starts_with("no host meets ") {
+        } else if message.starts_with("no host meets ") || is_service_too_large {
             FailureKind::NoSuitableHost
         } else if message.contains(" was already written by task ") {
             FailureKind::OutputCollision
@@ -169,6 +171,8 @@ mod tests {
             ("ffmpeg isn't found on a", FailureKind::CommandNotFound),
             ("cannot start ./run on a: Exec format error", FailureKind::CannotStart),
             ("setup failed on a: timed out after 600 s", FailureKind::Other),
+            ("service db failed permanently: no host meets the task's requirements", FailureKind::NoSuitableHost),
+            ("service db failed permanently: exit 3", FailureKind::Other),
             ("exit 3", FailureKind::Other),
         ] {
             assert_eq!(FailureReason::decode(text).kind(), kind, "{text}");

@@ -5,7 +5,7 @@ use titan_config::values::combine::ValueRow;
 use titan_manager::TaskLifecycle;
 use titan_project::reuse::ReuseCache;
 use titan_proto::id::BatchId;
-use titan_spec::batch::{Batch, BatchFileInfo, BatchKind, JobValues};
+use titan_spec::batch::{Batch, BatchFileInfo, BatchKind, Job, JobValues};
 use titan_spec::batch_file::last_run::LastRun;
 use titan_store::end_marker::BatchLifecycle;
 use titan_store::history::HistoryReader;
@@ -131,9 +131,9 @@ pub(crate) fn warn_about_conflicts(
         if Some(&id) == resumed_id {
             is_newer = false;
         } else if let Some(process) = BatchOwner::detect(&path).process() {
-            frontend.warn(&format!(
-                "{process} is already running {file_name} as batch {id}; both batches write the same outputs"
-            ));
+            let has_outputs = batch.jobs.iter().any(Job::has_output_files);
+            let consequence = if has_outputs { "; both batches write the same outputs" } else { "" };
+            frontend.warn(&format!("{process} is already running {file_name} as batch {id}{consequence}"));
         } else if is_newer {
             frontend.warn(&format!(
                 "batch {id} is a newer run of {file_name}; the remaining tasks of the resumed batch will save their outputs \

@@ -42,7 +42,7 @@ impl FinalReport<'_> {
             |reason: &FailureReason| !matches!(reason.kind(), FailureKind::NoSuitableHost | FailureKind::Inherited);
         // The tasks of a kernel print nothing.
         if self.presenter.batch.kind != BatchKind::Kernel
-            && let Some((task, _)) = failures.find(|(_, reason)| has_run(reason))
+            && let Some((task, _)) = failures.clone().find(|(_, reason)| has_run(reason))
         {
             let logs_command = self.presenter.format_command("logs");
             text += &format!("\n  show a task's output with: {logs_command} {}", self.summary.naming.id(task));
@@ -54,10 +54,19 @@ impl FinalReport<'_> {
         if steps.contains(&NextStep::Retry) {
             text += &format!("\n  retry failed tasks with: {retry_command}");
         } else if steps.contains(&NextStep::RetryOnOtherHosts) {
-            text +=
-                &format!("\n  request less in a new batch, or add --hosts with a suitable host to: {retry_command}");
+            let options = if failures.any(|(task, _)| self.requests_memory(task)) {
+                "a smaller --memory or --hosts with a suitable host"
+            } else {
+                "--hosts with a suitable host"
+            };
+            text += &format!("\n  request less in a new batch, or add {options} to: {retry_command}");
         }
         text
+    }
+
+    fn requests_memory(&self, task: TaskId) -> bool {
+        let job = self.presenter.batch.jobs.get(task.job.0 as usize).filter(|job| job.service.is_none());
+        job.is_some_and(|job| job.request.memory_bytes > 0 || !job.limits.memory.is_empty())
     }
 
     fn find_next_step(&self, task: TaskId, reason: &FailureReason) -> NextStep {
