@@ -95,23 +95,30 @@ fn detached_batch_cancelled_before_first_result_reports_task_counts() {
 }
 
 #[test]
-fn detached_batch_cancelled_before_first_result_keeps_its_attempts_and_reasons() {
+fn detached_batch_cancelled_before_first_result_keeps_its_attempts_and_their_output() {
     let env = TestEnv::new();
-    write_shell_cluster(&env, &["alpha"], /* slots */ 2);
-    let script = blocking_task_script(&env, /* unblocked */ 0);
-    let batch_id = env.run_sh(&format!("$titan map --detach --cluster c.toml -s '{script}' ::: 1 2 3 4"));
-    let batch_id = batch_id.assert_exit_code(0).stdout_text();
-    wait_for_task_counts(&env, /* completed */ 0, /* running */ 2);
-    env.run_titan(&format!("cancel {} 4", batch_id.trim())).assert_exit_code(0);
-    env.run_titan(&format!("cancel {}", batch_id.trim())).assert_exit_code(0);
+    write_shell_cluster(&env, &["alpha"], /* slots */ 3);
+    // Task 1 fails, task 2 prints nothing, and task 5 never starts.
+    let script = "test {} = 2 || echo out{}; test {} != 1 && sleep 600";
+    let batch_id = env.run_sh(&format!("$titan map --detach --cluster c.toml -s '{script}' ::: 1 2 3 4 5"));
+    let batch_id = batch_id.assert_exit_code(0).stdout_text().trim().to_owned();
+    let output_of = |task: u32| env.run_titan(&format!("logs {batch_id} {task}")).stdout_text();
+    let has_all_output = || [1, 3, 4].into_iter().all(|task| output_of(task) == format!("out{task}\n"));
+    wait_until(WAIT_TIMEOUT, "the tasks have printed their output", has_all_output);
+    wait_for_task_counts(&env, /* completed */ 0, /* running */ 3);
+    for command in ["pause {}", "retry {}", "cancel {} 3 5", "cancel {}"] {
+        env.run_titan(&command.replace("{}", &batch_id)).assert_exit_code(0);
+    }
+    assert!(has_all_output());
     let tasks = env.run_titan("tasks --json").assert_exit_code(0).json_lines();
     let rows: Vec<Value> = tasks.iter().map(|task| json!([task["attempts"], task["host"], task["reason"]])).collect();
-    let stopped = "the batch was stopped";
+    let (stopped, cancelled) = ("the batch was stopped", "cancelled by 'titan cancel'");
     let expected = [
         json!([1, "alpha", stopped]),
         json!([1, "alpha", stopped]),
-        json!([0, null, stopped]),
-        json!([0, null, "cancelled by 'titan cancel'"]),
+        json!([1, "alpha", cancelled]),
+        json!([1, "alpha", stopped]),
+        json!([0, null, cancelled]),
     ];
     assert_eq!(rows, expected);
 }

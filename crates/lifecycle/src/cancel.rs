@@ -16,15 +16,16 @@ use titan_engine::tally::files::FileSummary;
 use titan_engine::tasks::inputs::RequiredInputs;
 use titan_launch::each_host::on_each_host;
 use titan_launch::{LaunchContext, LaunchError, launcher_for};
-use titan_manager::journal::{JournalEntry, TimelineEvent};
+use titan_manager::journal::{JournalEntry, RecoveredState};
 use titan_manager::{BatchCompletion, FinishReason};
 use titan_proto::id::Epoch;
+use titan_spec::batch::Batch;
 use titan_spec::batch::output::{LineTag, OutputOrder, OutputSettings, TaskOutputMode, Verbosity};
 use titan_store::detached::DetachRecord;
 use titan_store::dir::{BatchDir, BatchExit, OpenedBatch};
 use titan_store::end_marker::{BatchLifecycle, EndMarker};
+use titan_store::history::HistoryReader;
 use titan_store::request::BatchRequest;
-use titan_store::spool::retained_output;
 use titan_store::view::BatchView;
 use titan_store::{lock, view};
 use titan_system::now_ms;
@@ -34,8 +35,6 @@ use crate::error::LifecycleError;
 use crate::handle::BatchHandle;
 use crate::run::{OpenBatch, RunMode};
 use crate::{known_hosts, output_files};
-use titan_manager::journal::RecoveredState;
-use titan_spec::batch::Batch;
 
 /// Delay before reporting that the batch has not stopped yet.
 const NOTICE_DELAY: Duration = Duration::from_secs(8);
@@ -184,7 +183,12 @@ impl BatchHandle {
         let mut local_entry_count = 0;
         view::read_journal(&self.stored.path, |_| local_entry_count += 1)?;
         if let Some(updater) = client.snapshot(LogSelection::new(ResultPart::Output, FileLists::Omitted)).await? {
-            import_from_snapshot(&updater.snapshot.path, &opened.directory, local_entry_count)?;
+            import_from_snapshot(
+                &updater.snapshot.path,
+                opened.specification.batch,
+                &opened.directory,
+                local_entry_count,
+            )?;
         }
         let &EndMarker { completion, exit_code, state, at_ms } = end_marker;
         opened.directory.record_exit(BatchExit {
@@ -354,29 +358,29 @@ async fn shut_down_agents(
     Ok(cluster.hosts.iter().zip(results).filter(|(_, (_, result))| result.is_err()).map(|(host, _)| host).collect())
 }
 
-/// Copies the entries that a snapshot has after the batch's `local_entry_count` own ones to the local directory, with the
-/// output of the attempts that ended without completing their task.
+/// Copies the output of a snapshot's attempts to the batch's local directory, and the journal entries that follow its
+/// `local_entry_count` own ones.
 ///
 /// Commands such as `titan tasks`, `titan logs` and `titan fetch` need them after the batch has left its hosts.
-fn import_from_snapshot(snapshot_dir: &Path, directory: &BatchDir, local_entry_count: usize) -> Result<(), Error> {
+fn import_from_snapshot(
+    snapshot_dir: &Path,
+    batch: Batch,
+    directory: &BatchDir,
+    local_entry_count: usize,
+) -> Result<(), Error> {
+    let history = HistoryReader::read_stopped(snapshot_dir, Some(batch))?;
+    let spool = directory.spool();
+    for attempt in history.started_attempts() {
+        if let Some((id, output)) = attempt.id.zip(history.open_output(attempt, &[snapshot_dir])) {
+            spool.retain_discarded(id, output);
+        }
+    }
     let mut entry_count = 0;
-    let mut new_entries = Vec::new();
     view::read_journal(snapshot_dir, |entry| {
         entry_count += 1;
-        if entry_count > local_entry_count {
-            new_entries.push(entry);
+        // The caller journals the exit, once the import is complete.
+        if entry_count > local_entry_count && !matches!(entry, JournalEntry::ManagerExited { .. }) {
+            directory.journal().append([entry], None);
         }
-    })?;
-    for entry in new_entries {
-        match entry {
-            // The caller journals the exit, once the import is complete.
-            JournalEntry::ManagerExited { .. } => continue,
-            JournalEntry::Timeline { event: TimelineEvent::AttemptWasted { attempt, .. }, .. } => {
-                retained_output::move_discarded(snapshot_dir, directory.path(), attempt)?;
-            }
-            _ => {}
-        }
-        directory.journal().append([entry], None);
-    }
-    Ok(())
+    })
 }

@@ -127,7 +127,7 @@ impl Spool {
 
     /// Retains the output of an attempt whose result is about to be discarded, because the attempt was retried,
     /// interrupted or lost. This is best effort, so errors are ignored.
-    pub(super) fn retain_discarded(&self, attempt: AttemptId, mut result: StoredResult) {
+    pub fn retain_discarded(&self, attempt: AttemptId, mut result: StoredResult) {
         let class = OutputClass::Unsuccessful;
         let Some(limit_bytes) = self.retained.stream_limit_bytes(class).filter(|_| self.packs().retains_output) else {
             return;
@@ -239,16 +239,6 @@ pub fn remove(batch_dir: &Path, attempt: AttemptId) -> io::Result<()> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         result => result,
     }
-}
-
-/// Moves a discarded attempt's output to another batch directory, if it has any.
-pub fn move_discarded(from_batch_dir: &Path, to_batch_dir: &Path, attempt: AttemptId) -> io::Result<()> {
-    let [from_dir, to_dir] = [from_batch_dir, to_batch_dir].map(|batch_dir| batch_dir.join(RETAINED_DIR));
-    if !attempt_path(&from_dir, attempt).exists() {
-        return Ok(());
-    }
-    create_private_dir_all(&to_dir)?;
-    fs::rename(attempt_path(&from_dir, attempt), attempt_path(&to_dir, attempt))
 }
 
 /// Opens the output of an attempt, wherever it is, for [`super::for_each_output_record`]. The output of a running
