@@ -194,6 +194,10 @@ impl Manager {
             }
             self.effects.push(ManagerEffect::Report(ManagerReport::LateOutcome { attempt, host }));
             if let Some(AssignedAttempt { task, .. }) = assignment {
+                // The outcome of a CANCELLED task does not show that its host has stopped the attempt.
+                if self.jobs.state(task) == TaskState::Cancelled {
+                    self.record_attempt_dropped(attempt);
+                }
                 self.reschedule_if_waiting_for(task, attempt);
             } else if self.recovery.record_unknown_attempt_stopped(host, attempt) {
                 self.mark_host_clean(host);

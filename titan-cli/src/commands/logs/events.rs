@@ -36,7 +36,8 @@ pub(super) async fn print_events(
     let mut was_running = true;
     loop {
         let history = reader.history();
-        let mut decoder = EventDecoder { history, boot_id: None, assignments: BTreeMap::new() };
+        let mut decoder =
+            EventDecoder { history, boot_id: None, assignments: BTreeMap::new(), cancelled_tasks: HashSet::new() };
         let mut run_count = 0;
         let mut new_events = Vec::new();
         view::read_journal(reader.journal_dir(), |entry| {
@@ -76,6 +77,8 @@ struct EventDecoder<'a> {
     boot_id: Option<BootId>,
     /// The task and host of each assigned attempt.
     assignments: BTreeMap<AttemptId, (TaskId, HostId)>,
+    /// The tasks that have been CANCELLED since their last assignment.
+    cancelled_tasks: HashSet<TaskId>,
 }
 
 /// One line of the event log.
@@ -99,6 +102,12 @@ impl EventDecoder<'_> {
             JournalEntry::ManagerStarted { boot, .. } => self.boot_id = Some(boot.clone()),
             JournalEntry::Manager { record: ManagerRecord::AttemptAssigned { task, attempt, host }, .. } => {
                 self.assignments.insert(*attempt, (*task, *host));
+                self.cancelled_tasks.remove(task);
+            }
+            JournalEntry::Manager { record: ManagerRecord::TaskFinished { outcome, .. }, .. }
+                if outcome.state == TaskLifecycle::Cancelled =>
+            {
+                self.cancelled_tasks.insert(outcome.task);
             }
             _ => {}
         }
@@ -172,6 +181,9 @@ impl EventDecoder<'_> {
             }
             ManagerRecord::AttemptDropped { attempt } => {
                 let (task, host) = *self.assignments.get(attempt)?;
+                if self.cancelled_tasks.contains(&task) {
+                    return None;
+                }
                 let description =
                     "REVERTED to pending: the attempt was interrupted or never started; the task can be assigned again"
                         .to_owned();

@@ -36,6 +36,18 @@ fn cancelled_task_reruns_on_resume_only_when_retrying_failures() {
 }
 
 #[test]
+fn host_of_cancelled_task_is_unconfirmed_until_it_reports_the_stop() {
+    let mut harness = ManagerHarness::new();
+    let unconfirmed_count =
+        |harness: &ManagerHarness| RecoveredState::from_entries(harness.journal.clone()).assigned_attempts.len();
+    harness.join(WORKER_1, SlotCount(1)).submit_tasks(2).start(WORKER_1, attempt(1));
+    harness.apply(ControlCommand::Cancel(vec![task(0)]));
+    let count_before = unconfirmed_count(&harness);
+    harness.apply(ControlCommand::Pause).finish(WORKER_1, attempt(1), AttemptOutcome::Cancelled);
+    assert_eq!(unconfirmed_count(&harness), count_before - 1);
+}
+
+#[test]
 fn task_cancelled_while_waiting_for_dependency_never_starts() {
     let mut harness = ManagerHarness::new();
     let dependent = JobSpec { dependencies: vec![after_job(JOB_0)], ..fenced_job_without_retries(TaskCount(2)) };
