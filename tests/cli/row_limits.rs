@@ -20,7 +20,7 @@ fn rows_of_fan_out_get_their_own_limits_and_fail_alone() {
         .assert_exit_code(1)
         .assert_stderr_contains("no host meets the task's requirements")
         .assert_stderr_contains("invalid memory '' in row 3")
-        .assert_stderr_contains("add a smaller --memory");
+        .assert_stderr_contains("or a smaller --memory");
     assert_eq!(["a", "b"].map(|name| env.read_text(name)), ["1\n", "2\n"]);
     env.run_titan("resume --retry-failed --memory 100M").assert_exit_code(0);
     assert_eq!(["huge", "empty"].map(|name| env.read_text(name)), ["1\n", "1\n"]);

@@ -55,7 +55,7 @@ impl FinalReport<'_> {
             text += &format!("\n  retry failed tasks with: {retry_command}");
         } else if steps.contains(&NextStep::RetryOnOtherHosts) {
             let options = if failures.any(|(task, _)| self.requests_memory(task)) {
-                "a smaller --memory or --hosts with a suitable host"
+                "--hosts with a suitable host (or a smaller --memory, if memory is short)"
             } else {
                 "--hosts with a suitable host"
             };
@@ -82,6 +82,9 @@ impl FinalReport<'_> {
     fn suggest_change_to_job(&self, task: TaskId, reason: &FailureReason) -> Option<String> {
         let TerminalPresenter { batch, progress, .. } = self.presenter;
         let job = batch.jobs.get(task.job.0 as usize)?;
+        if job.service.is_some() && reason.kind() == FailureKind::MemoryLimitExceeded {
+            return Some(format!("raise the memory of service {} in the batch file, and run it again", job.name));
+        }
         let example = progress.failure_examples.get(reason)?;
         let runs_in_scratch = workdir(batch, job) == TaskWorkdir::Scratch;
         if task_files(job, &example.values, u64::from(example.task_index) + 1, runs_in_scratch).is_err() {

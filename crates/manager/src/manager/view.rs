@@ -259,10 +259,11 @@ impl Manager {
                     spec.name
                 ));
             } else if !request_text.is_empty() {
-                reasons.push(format!(
-                    "task {task_number} of {} is waiting for a host with enough free resources ({request_text})",
-                    spec.name
-                ));
+                let (is_suitable, request) = (self.suitability_filter(task), self.jobs.request(task));
+                let mut suitable_workers = self.workers.values().filter(|worker| is_suitable(worker));
+                let lacks_only_slot = suitable_workers.any(|worker| worker.has_free_resources(&worker.usage, &request));
+                let cause = if lacks_only_slot { "a free slot" } else { "a host with enough free resources" };
+                reasons.push(format!("task {task_number} of {} is waiting for {cause} ({request_text})", spec.name));
             }
         }
         for task in
@@ -283,7 +284,7 @@ impl Manager {
         }
     }
 
-    /// Adds the reasons for failed tasks and replicas that are waiting for their retry delay.
+    /// Adds the reasons for failed tasks and replicas that are waiting for their retry delay, or for another host.
     fn add_retry_wait_reasons(&self, reasons: &mut Vec<String>) {
         let replicas = self.services.ids().flat_map(|job| self.jobs.tasks(job));
         // One entry per delayed replica, so a service can occur several times.
@@ -297,6 +298,17 @@ impl Manager {
         if delayed_task_count > 0 {
             let subject = if delayed_task_count == 1 { "task is" } else { "tasks are" };
             reasons.push(format!("{delayed_task_count} failed {subject} waiting to be retried (--retry-wait)"));
+        }
+        let avoids_free_host = |task: TaskId| {
+            let avoided_worker = self.retries.avoided_host(task).and_then(|host| self.hosts.worker_on(host));
+            avoided_worker.and_then(|id| self.workers.get(id)).is_some_and(|worker| {
+                let accepts_host = self.host_health.host_filter(task, self.cluster());
+                worker.has_room(&worker.usage, &self.jobs.request(task)) && !accepts_host(worker.host)
+            })
+        };
+        if let Some(task) = self.queue.heads().take(MAX_SCANNED_JOBS).find(|task| avoids_free_host(*task)) {
+            let (task_number, name) = (u64::from(task.index) + 1, &self.jobs[task.job].spec.name);
+            reasons.push(format!("task {task_number} of {name} is waiting to be retried on another host"));
         }
     }
 

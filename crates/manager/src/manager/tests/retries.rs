@@ -127,3 +127,16 @@ fn losing_last_host_cancels_task_awaiting_retry() {
         .mark_host_down(HOST_1);
     assert_eq!(harness.completion(), Some(BatchCompletion { cancelled: 1, ..NO_WORKERS_DEFAULTS }));
 }
+
+#[test]
+fn retry_waits_for_another_host_and_reports_it() {
+    let mut harness = ManagerHarness::new();
+    let request = ResourceRequest { memory_bytes: 1, ..ResourceRequest::default() };
+    harness.join(WORKER_1, SlotCount(1)).join(WORKER_2, SlotCount(1));
+    harness.submit(JobSpec { retries: 1, request, ..test_job(TaskCount(2)) }).start(WORKER_2, attempt(2));
+    assert_eq!(harness.fail(WORKER_1, attempt(1), "no").assignments(), []);
+    let reasons = harness.manager.wait_reasons();
+    assert!(reasons.iter().any(|reason| reason.to_string().ends_with("to be retried on another host")), "{reasons:?}");
+    assert!(reasons.iter().any(|reason| reason.to_string().contains("is waiting for a free slot")), "{reasons:?}");
+    assert_eq!(harness.complete(WORKER_2, attempt(2)).assignments(), [assignment(WORKER_2, attempt(3), task(0))]);
+}
