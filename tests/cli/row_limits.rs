@@ -61,6 +61,41 @@ fn hint_does_not_lower_limit_of_another_failed_row() {
 }
 
 #[test]
+fn hint_suggests_no_more_memory_than_largest_host_has() {
+    let env = TestEnv::new();
+    env.write("c.toml", "[[host]]\nname = 'a'\ncommand = ['sh']\nmemory = '100MiB'");
+    // Holds a little more than its argument in MiB.
+    env.write("hungry", "dd if=/dev/zero bs=${1}M count=1 | sleep 600");
+    env.run_titan("map --cluster c.toml --base hungry --memory 60M sh hungry ::: 70")
+        .assert_exit_code(1)
+        .assert_stderr_contains("retry failed tasks with: titan resume --retry-failed --memory 100M ");
+    env.run_titan("map --cluster c.toml --base hungry --memory 100M sh hungry ::: 110")
+        .assert_exit_code(1)
+        .assert_stderr_contains("no host has enough memory; add --hosts")
+        .assert_stderr_excludes("retry failed tasks with");
+}
+
+#[test]
+fn hints_cover_both_failed_and_oversized_rows() {
+    TestEnv::new()
+        .run_titan("map --memory {} false ::: 99M 900T")
+        .assert_exit_code(1)
+        .assert_stderr_contains("retry failed tasks with")
+        .assert_stderr_contains("for tasks that fit no host, request less");
+}
+
+#[test]
+fn hint_for_service_that_exceeds_its_memory_names_batch_file() {
+    let env = TestEnv::new();
+    env.write(
+        "b.toml",
+        "[[service]]\nname = 'db'\nmemory = '10M'\nshell = 'dd if=/dev/zero bs=30M count=1 | sleep 600'\nready = { command = ['false'] }
+        restart = 0\n[[job]]\nname = 'work'\nafter = ['db']\nshell = 'true'",
+    );
+    env.run_titan("batch b.toml").assert_exit_code(1).assert_stderr_contains("raise the memory of service db");
+}
+
+#[test]
 fn memory_grows_without_retries_and_survives_resume() {
     let env = TestEnv::new();
     env.write("hungry", HUNGRY_SCRIPT);

@@ -16,6 +16,8 @@ use super::final_report::FinalReport;
 use super::{TerminalPresenter, missing_file_hint};
 use crate::progress::failure_examples::FailureExample;
 
+const MIB: u64 = 1 << 20;
+
 /// What the user can do about a failure.
 #[derive(PartialEq, Eq)]
 enum NextStep {
@@ -51,15 +53,20 @@ impl FinalReport<'_> {
             return text;
         }
         let retry_command = self.presenter.format_command(&self.retry_subcommand());
-        if steps.contains(&NextStep::Retry) {
+        if self.needs_larger_host() {
+            text += &format!("\n  no host has enough memory; add --hosts with a larger one to: {retry_command}");
+        } else if steps.contains(&NextStep::Retry) {
             text += &format!("\n  retry failed tasks with: {retry_command}");
-        } else if steps.contains(&NextStep::RetryOnOtherHosts) {
+        }
+        if steps.contains(&NextStep::RetryOnOtherHosts) {
             let options = if failures.any(|(task, _)| self.requests_memory(task)) {
                 "--hosts with a suitable host (or a smaller --memory, if memory is short)"
             } else {
                 "--hosts with a suitable host"
             };
-            text += &format!("\n  request less in a new batch, or add {options} to: {retry_command}");
+            text += &format!(
+                "\n  for tasks that fit no host, request less in a new batch, or add {options} to: {retry_command}"
+            );
         }
         text
     }
@@ -100,41 +107,61 @@ impl FinalReport<'_> {
     /// Returns the subcommand that retries the failed tasks. It doubles any limit that they have exceeded. The new
     /// limit replaces those of all rows, so it also covers the rows that have failed for other reasons.
     fn retry_subcommand(&self) -> String {
-        let jobs_with = |kind: FailureKind| {
-            let groups = self.summary.tally.failure_groups.as_slice().iter();
-            let tasks = groups.filter(move |group| group.reason.kind() == kind).flat_map(|group| &group.tasks);
-            tasks
-                .filter_map(|task| self.presenter.batch.jobs.get(task.job.0 as usize))
-                .filter(|job| job.service.is_none())
-        };
-        let rows = self.failed_rows();
-        let rows_with = |kind: FailureKind| rows.iter().filter(move |(other, _)| *other == kind).map(|(_, row)| row);
-        let row_timeouts = rows_with(FailureKind::TimedOut).map(|row| Duration::from_millis(row.timeout_ms));
-        let row_sizes = rows_with(FailureKind::MemoryLimitExceeded).flat_map(|row| row.memory_sizes_bytes.clone());
         let mut subcommand = "resume --retry-failed".to_owned();
-        if let Some(timeout) = jobs_with(FailureKind::TimedOut).filter_map(|job| job.timeout).chain(row_timeouts).max()
-        {
-            let timeout = rows
-                .iter()
-                .map(|(_, row)| Duration::from_millis(row.timeout_ms))
-                .fold(timeout.saturating_mul(2), Duration::max);
+        if let Some(timeout) = self.exceeded_timeout() {
+            let row_timeouts = self.failed_rows().into_iter().map(|(_, row)| Duration::from_millis(row.timeout_ms));
+            let timeout = row_timeouts.fold(timeout.saturating_mul(2), Duration::max);
             subcommand += &format!(" --timeout {}s", timeout.as_secs_f64().ceil());
         }
-        if let Some(bytes) =
-            jobs_with(FailureKind::MemoryLimitExceeded).filter_map(Job::max_memory_bytes).chain(row_sizes).max()
-        {
-            // A limit that is enforced by polling can be exceeded by far.
-            let groups = self.summary.tally.failure_groups.as_slice().iter();
-            let bytes = groups
-                .filter(|group| group.reason.kind() == FailureKind::MemoryLimitExceeded)
-                .filter_map(|group| self.presenter.progress.failure_examples.get(&group.reason))
-                .map(|example| example.max_rss_bytes)
-                .fold(bytes, u64::max);
-            let row_sizes_mib =
-                rows.iter().flat_map(|(_, row)| &row.memory_sizes_bytes).map(|size| size.div_ceil(1 << 20));
-            subcommand += &format!(" --memory {}M", row_sizes_mib.fold(bytes.div_ceil(1 << 20) * 2, u64::max));
+        if let Some(exceeded_mib) = self.exceeded_memory_mib() {
+            let row_sizes_bytes = self.failed_rows().into_iter().flat_map(|(_, row)| row.memory_sizes_bytes);
+            let mut memory_mib = row_sizes_bytes.map(|bytes| bytes.div_ceil(MIB)).fold(exceeded_mib * 2, u64::max);
+            if let Some(host_mib) = self.max_host_memory_mib()
+                && host_mib > exceeded_mib
+            {
+                memory_mib = memory_mib.min(host_mib);
+            }
+            subcommand += &format!(" --memory {memory_mib}M");
         }
         subcommand
+    }
+
+    /// Returns the longest timeout that a task has exceeded.
+    fn exceeded_timeout(&self) -> Option<Duration> {
+        let job_timeouts = self.jobs_with(FailureKind::TimedOut).filter_map(|job| job.timeout);
+        job_timeouts.chain(self.rows_with(FailureKind::TimedOut).map(|row| Duration::from_millis(row.timeout_ms))).max()
+    }
+
+    /// Returns the most memory that has proved too little for a task.
+    fn exceeded_memory_mib(&self) -> Option<u64> {
+        let kind = FailureKind::MemoryLimitExceeded;
+        let row_sizes_bytes = self.rows_with(kind).flat_map(|row| row.memory_sizes_bytes);
+        let limit_bytes = self.jobs_with(kind).filter_map(Job::max_memory_bytes).chain(row_sizes_bytes).max()?;
+        // A limit that is enforced by polling can be exceeded by far.
+        let examples = self.presenter.progress.failure_examples.all().into_iter();
+        let peaks_bytes = examples.filter(|example| example.kind == kind).map(|example| example.max_rss_bytes);
+        Some(peaks_bytes.fold(limit_bytes, u64::max).div_ceil(MIB))
+    }
+
+    fn max_host_memory_mib(&self) -> Option<u64> {
+        self.run_report.max_host_memory_bytes.map(|bytes| bytes / MIB)
+    }
+
+    /// Returns true if a task was killed for its memory, and no host has more.
+    fn needs_larger_host(&self) -> bool {
+        let sizes_mib = self.exceeded_memory_mib().zip(self.max_host_memory_mib());
+        sizes_mib.is_some_and(|(exceeded_mib, host_mib)| exceeded_mib >= host_mib)
+    }
+
+    /// Returns the job of each task that has failed in this way, except for services.
+    fn jobs_with(&self, kind: FailureKind) -> impl Iterator<Item = &Job> {
+        let groups = self.summary.tally.failure_groups.as_slice().iter();
+        let tasks = groups.filter(move |group| group.reason.kind() == kind).flat_map(|group| &group.tasks);
+        tasks.filter_map(|task| self.presenter.batch.jobs.get(task.job.0 as usize)).filter(|job| job.service.is_none())
+    }
+
+    fn rows_with(&self, kind: FailureKind) -> impl Iterator<Item = RowLimits> {
+        self.failed_rows().into_iter().filter(move |(other, _)| *other == kind).map(|(_, row)| row)
     }
 
     /// Returns the limits of one failed task per reason, where they are not fixed, each with the kind of failure.

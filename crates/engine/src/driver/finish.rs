@@ -25,6 +25,7 @@ impl BatchDriver<'_> {
         self.uncommitted_requests.clear();
         self.core.sinks.lift_backlog_limits();
         let mut unconfirmed_hosts = self.core.manager.unconfirmed_hosts();
+        self.core.report.max_host_memory_bytes = self.core.manager.max_host_memory_bytes();
         self.core.abandon().into_iter().for_each(|effect| self.apply_effect(effect));
         if self.core.report.disposition == BatchDisposition::Cancelled {
             // No manager will adopt these attempts. Without a record, they would count as possibly still running.

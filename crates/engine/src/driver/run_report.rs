@@ -56,6 +56,8 @@ pub struct RunReport {
     pub unconfirmed_hosts: BTreeMap<HostId, Duration>,
     /// What the remaining tasks need, if the batch has stopped because no reachable host has it.
     pub unmet_requirements: Option<String>,
+    /// The most memory that a task could request, if that is known.
+    pub max_host_memory_bytes: Option<u64>,
     /// IDs of the Slurm jobs and Kubernetes pods whose cancellation was not confirmed.
     pub unreleased_allocations: Vec<String>,
     pub job_durations_us: JobDurations,
@@ -101,6 +103,7 @@ impl Default for RunReport {
             has_repeated_tasks: false,
             unconfirmed_hosts: BTreeMap::new(),
             unmet_requirements: None,
+            max_host_memory_bytes: None,
             unreleased_allocations: Vec::new(),
             job_durations_us: JobDurations::new(),
             output_report: OutputReport::default(),

@@ -92,6 +92,15 @@ impl Manager {
         self.workers.attempts_where(|assignment| assignment.is_sending_result)
     }
 
+    /// Returns the memory of the largest connected host. Returns `None` if there is none, or if any is a Slurm node or a
+    /// Kubernetes pod, whose size can follow the request.
+    pub fn max_host_memory_bytes(&self) -> Option<u64> {
+        if self.workers.values().any(|worker| worker.capacity.allocation.is_some()) {
+            return None;
+        }
+        self.workers.values().map(|worker| worker.capacity.memory_bytes).max()
+    }
+
     /// Returns true if an attempt's outcome can still affect its task.
     pub fn is_live(&self, attempt: AttemptId) -> bool {
         self.workers.attempts().get(&attempt).is_some_and(|assignment| assignment.phase.is_live())
