@@ -103,6 +103,24 @@ fn reuse_reruns_tasks_that_depend_on_changed_side_effects() {
 }
 
 #[test]
+fn warning_about_concurrent_run_mentions_outputs_only_if_there_are_any() {
+    for (outputs, count) in [("[]", 0), ("['out']", 1)] {
+        let env = TestEnv::new();
+        let directory = env.path("").display().to_string();
+        // The first run waits for the second.
+        let script =
+            format!("touch out; cd {directory}; echo 1 >> begun; until test $(wc -l < begun) = 2; do sleep 0.02; done");
+        env.write("b.toml", format!("[[job]]\nname = 'one'\nshell = '{script}'\noutputs = {outputs}"));
+        let titan = spawn_titan(&env, "$titan batch b.toml");
+        wait_until(WAIT_TIMEOUT, "the task has started", || task_start_counts(&env).len() == 1);
+        env.run_titan("batch --fresh b.toml")
+            .assert_stderr_contains(" is already running b.toml")
+            .assert_stderr_count(count, "both batches write the same outputs");
+        titan.wait();
+    }
+}
+
+#[test]
 fn warns_about_concurrent_or_newer_runs_of_same_file() {
     let env = TestEnv::new();
     let work_dir = env.path("").display().to_string();
