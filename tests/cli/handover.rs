@@ -7,12 +7,13 @@
 
 use std::fs;
 
+use rustix::process::Signal;
 use serde_json::{Value, json};
 use titan_tests::budget::BudgetPermit;
 use titan_tests::test_env::batches::{kill_titan, read_stdout, spawn_titan, task_start_counts};
 use titan_tests::test_env::shell_hosts::{
-    THREE_HOSTS, assert_each_ran_once, blocking_task_script, daemon_pids, kill_leader, unblock_matching_tasks,
-    wait_for_started_tasks, wait_for_task_counts, write_shell_cluster,
+    THREE_HOSTS, assert_each_ran_once, blocking_task_script, cancel_and_clean_up, daemon_pids, kill_leader,
+    unblock_matching_tasks, wait_for_started_tasks, wait_for_task_counts, write_shell_cluster,
 };
 use titan_tests::test_env::{TestEnv, TestProcess, WAIT_TIMEOUT};
 use titan_tests::testbed::wait_until;
@@ -92,6 +93,7 @@ fn detached_batch_cancelled_before_first_result_reports_task_counts() {
     env.run_titan(&format!("cancel {}", batch_id.trim())).assert_exit_code(0);
     let task_counts = &env.run_titan("status --json").assert_exit_code(0).single_json_object()["tasks"];
     assert_eq!((&task_counts["total"], &task_counts["cancelled"]), (&3.into(), &3.into()));
+    assert!(!env.run_titan("clean --dry-run").stdout_text().contains("unread output"));
 }
 
 #[test]
@@ -121,6 +123,37 @@ fn detached_batch_cancelled_before_first_result_keeps_its_attempts_and_their_out
         json!([0, null, cancelled]),
     ];
     assert_eq!(rows, expected);
+}
+
+#[test]
+fn batch_cancelled_before_first_result_keeps_output_that_attach_has_printed() {
+    let env = TestEnv::new();
+    write_shell_cluster(&env, &["alpha"], /* slots */ 1);
+    let batch_id = env.run_sh("$titan map --detach --line-buffer --cluster c.toml -s 'echo out{}; sleep 600' ::: 1");
+    let batch_id = batch_id.assert_exit_code(0).stdout_text();
+    let mut viewer = spawn_titan(&env, "$titan attach");
+    wait_until(WAIT_TIMEOUT, "attach has printed the line", || read_stdout(&env) == "out1\n");
+    viewer.send_signal(Signal::INT);
+    viewer.wait();
+    env.run_titan(&format!("cancel {batch_id}")).assert_exit_code(0);
+    env.run_titan("attach").assert_stderr_contains("attach again afterwards");
+    assert_eq!(env.run_titan("attach").stdout_text(), "out1\n");
+}
+
+#[test]
+fn log_shows_cancellation_once_after_detach() {
+    let env = TestEnv::new();
+    write_shell_cluster(&env, &["alpha"], /* slots */ 2);
+    let script = blocking_task_script(&env, /* unblocked */ 0);
+    let titan = spawn_titan(&env, &format!("$titan map --cluster c.toml -s '{script}' ::: 1 2"));
+    wait_for_started_tasks(&env, 2);
+    let read_log = || env.run_titan("logs").stdout_text();
+    env.run_titan("cancel map 1").assert_exit_code(0);
+    env.run_titan("detach map").assert_exit_code(0);
+    titan.wait();
+    wait_until(WAIT_TIMEOUT, "the leader has task 2", || read_log().contains("ADOPTED"));
+    assert_eq!(read_log().matches("task 1  CANCELLED").count(), 1);
+    cancel_and_clean_up(&env, "map");
 }
 
 #[test]

@@ -27,14 +27,14 @@ use titan_store::end_marker::{BatchLifecycle, EndMarker};
 use titan_store::history::HistoryReader;
 use titan_store::request::BatchRequest;
 use titan_store::view::BatchView;
-use titan_store::{lock, view};
+use titan_store::{lock, saved_output, view};
 use titan_system::now_ms;
 use tokio::time::{sleep, timeout};
 
 use crate::error::LifecycleError;
 use crate::handle::BatchHandle;
+use crate::known_hosts;
 use crate::run::{OpenBatch, RunMode};
-use crate::{known_hosts, output_files};
 
 /// Delay before reporting that the batch has not stopped yet.
 const NOTICE_DELAY: Duration = Duration::from_secs(8);
@@ -199,7 +199,8 @@ impl BatchHandle {
             ended_at_ms: Some(at_ms),
         })?;
         let messages = [vec![self.describe_outcome(end_marker)], self.describe_retained_files()].concat();
-        output_files::write_messages(&self.stored.path, &messages)?;
+        let text: String = messages.iter().map(|message| format!("titan: {message}\n")).collect();
+        saved_output::append_seen_messages(&self.stored.path, &text)?;
         self.remove_from_hosts(client, &detach_record).await;
         Ok(false)
     }

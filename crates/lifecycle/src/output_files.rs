@@ -1,6 +1,6 @@
 //! Updates the saved output of a detached batch from a process that is not its background process.
 
-use std::fs::{self, File};
+use std::fs::File;
 use std::io;
 use std::path::Path;
 
@@ -14,13 +14,4 @@ pub fn mark_direct_delivery(batch_dir: &Path) -> io::Result<()> {
     } else {
         Ok(())
     }
-}
-
-/// Writes `messages` as the batch's captured stderr, along with an empty stdout.
-pub(crate) fn write_messages(batch_dir: &Path, messages: &[String]) -> io::Result<()> {
-    fs::write(
-        batch_dir.join(STDERR_FILE),
-        messages.iter().map(|message| format!("titan: {message}\n")).collect::<String>(),
-    )?;
-    fs::write(batch_dir.join(STDOUT_FILE), "")
 }

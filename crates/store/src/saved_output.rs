@@ -2,6 +2,7 @@
 //!
 //! The file names are part of the on-disk format, so they cannot change.
 
+use std::io::Write;
 use std::path::Path;
 use std::{fs, io};
 
@@ -24,6 +25,16 @@ pub fn mark_read(batch_dir: &Path, [stdout_offset, stderr_offset]: [u64; 2]) -> 
     let [stdout_bytes, stderr_bytes] = saved_bytes(batch_dir);
     let read_bytes = [stdout_offset.min(stdout_bytes), stderr_offset.min(stderr_bytes)];
     titan_fs::replace_shared_file(&batch_dir.join(READ_BYTES_FILE), &serde_json::to_vec(&read_bytes)?)
+}
+
+/// Appends text that the user has already seen to the saved stderr, so that it does not count as unread output. Creates
+/// both files if they do not exist.
+pub fn append_seen_messages(batch_dir: &Path, text: &str) -> io::Result<()> {
+    let had_unread_output = has_unread_output(batch_dir);
+    let open = |name| fs_err::OpenOptions::new().create(true).append(true).open(batch_dir.join(name));
+    open(STDERR_FILE)?.write_all(text.as_bytes())?;
+    open(STDOUT_FILE)?;
+    if had_unread_output { Ok(()) } else { mark_read(batch_dir, [u64::MAX; 2]) }
 }
 
 pub(crate) fn has_unread_output(batch_dir: &Path) -> bool {

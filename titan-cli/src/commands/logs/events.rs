@@ -1,6 +1,6 @@
 //! Lists the events in the journal of a batch.
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::hash::{BuildHasher, RandomState};
 use std::time::Duration;
 
@@ -9,7 +9,8 @@ use titan_config::text::printable;
 use titan_config::units::human_duration;
 use titan_lifecycle::BatchReader;
 use titan_manager::journal::{BootId, JournalEntry};
-use titan_manager::{HostId, ManagerRecord, TaskLifecycle, TaskOutcome};
+use titan_manager::{HostId, ManagerRecord, SavedState, TaskLifecycle, TaskOutcome};
+use titan_proto::failure::FailureReason;
 use titan_proto::id::{AttemptId, TaskId};
 use titan_store::history::BatchHistory;
 use titan_store::json::{format_line, format_timestamp};
@@ -37,7 +38,7 @@ pub(super) async fn print_events(
     loop {
         let history = reader.history();
         let mut decoder =
-            EventDecoder { history, boot_id: None, assignments: BTreeMap::new(), cancelled_tasks: HashSet::new() };
+            EventDecoder { history, boot_id: None, assignments: BTreeMap::new(), cancellations: HashMap::new() };
         let mut run_count = 0;
         let mut new_events = Vec::new();
         view::read_journal(reader.journal_dir(), |entry| {
@@ -77,8 +78,8 @@ struct EventDecoder<'a> {
     boot_id: Option<BootId>,
     /// The task and host of each assigned attempt.
     assignments: BTreeMap<AttemptId, (TaskId, HostId)>,
-    /// The tasks that have been CANCELLED since their last assignment.
-    cancelled_tasks: HashSet<TaskId>,
+    /// The tasks that have been CANCELLED and not reopened, each with the reason.
+    cancellations: HashMap<TaskId, Option<FailureReason>>,
 }
 
 /// One line of the event log.
@@ -100,17 +101,33 @@ impl EventDecoder<'_> {
     fn apply(&mut self, entry: &JournalEntry) {
         match entry {
             JournalEntry::ManagerStarted { boot, .. } => self.boot_id = Some(boot.clone()),
-            JournalEntry::Manager { record: ManagerRecord::AttemptAssigned { task, attempt, host }, .. } => {
-                self.assignments.insert(*attempt, (*task, *host));
-                self.cancelled_tasks.remove(task);
-            }
-            JournalEntry::Manager { record: ManagerRecord::TaskFinished { outcome, .. }, .. }
-                if outcome.state == TaskLifecycle::Cancelled =>
-            {
-                self.cancelled_tasks.insert(outcome.task);
+            JournalEntry::Manager { record, .. } => self.apply_record(record),
+            JournalEntry::Reopened { task } => {
+                self.cancellations.remove(task);
             }
             _ => {}
         }
+    }
+
+    fn apply_record(&mut self, record: &ManagerRecord) {
+        match record {
+            ManagerRecord::AttemptAssigned { task, attempt, host } => {
+                self.assignments.insert(*attempt, (*task, *host));
+                self.cancellations.remove(task);
+            }
+            ManagerRecord::TaskFinished { outcome, .. } if outcome.state == TaskLifecycle::Cancelled => {
+                self.cancellations.insert(outcome.task, outcome.reason.clone());
+            }
+            ManagerRecord::Saved(SavedState::DependentReopened { task }) => {
+                self.cancellations.remove(task);
+            }
+            _ => {}
+        }
+    }
+
+    /// Returns true if an outcome only repeats a task's cancellation, which each new manager journals again.
+    fn is_repeated_cancellation(&self, outcome: &TaskOutcome) -> bool {
+        outcome.state == TaskLifecycle::Cancelled && self.cancellations.get(&outcome.task) == Some(&outcome.reason)
     }
 
     /// Returns the event for `entry`, or `None` if the entry is not shown. Call this before [`Self::apply`].
@@ -181,7 +198,7 @@ impl EventDecoder<'_> {
             }
             ManagerRecord::AttemptDropped { attempt } => {
                 let (task, host) = *self.assignments.get(attempt)?;
-                if self.cancelled_tasks.contains(&task) {
+                if self.cancellations.contains_key(&task) {
                     return None;
                 }
                 let description =
@@ -194,6 +211,7 @@ impl EventDecoder<'_> {
                 let description = format!("attempt failed: {}", printable(reason));
                 Some(new_task_event(*task, "ATTEMPT_FAILED", Some(*host), Some(&**reason), description))
             }
+            ManagerRecord::TaskFinished { outcome, .. } if self.is_repeated_cancellation(outcome) => None,
             ManagerRecord::TaskFinished {
                 outcome: TaskOutcome { task, state, host, reason, process, .. },
                 summary,
