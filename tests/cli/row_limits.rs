@@ -61,6 +61,14 @@ fn hint_does_not_lower_limit_of_another_failed_row() {
 }
 
 #[test]
+fn hint_does_not_lower_limit_of_row_that_has_not_started() {
+    TestEnv::new()
+        .run_sh("$titan map -j1 --halt now,fail=1 --timeout {} -s 'sleep 600; : {}' ::: 600ms 1m 1m 1m 1h")
+        .assert_exit_code(1)
+        .assert_stderr_contains("resume --retry-failed --timeout 3600s ");
+}
+
+#[test]
 fn hint_suggests_no_more_memory_than_largest_host_has() {
     let env = TestEnv::new();
     env.write("c.toml", "[[host]]\nname = 'a'\ncommand = ['sh']\nmemory = '100MiB'");

@@ -76,7 +76,8 @@ impl FinalReport<'_> {
             let has_failures = !self.summary.tally.failure_groups.as_slice().is_empty();
             let read_history = || HistoryReader::read_stopped(directory.path(), Some((*batch).clone())).ok();
             let history = has_failures.then(read_history).flatten();
-            SummaryFormatter { summary: self.summary, progress, batch, mode, history }.format()
+            let next_steps = self.format_next_steps(history.as_ref());
+            SummaryFormatter { summary: self.summary, progress, batch, mode, history }.format() + &next_steps
         };
         match self.summary.outcome {
             BatchOutcome::Completed if has_no_tasks => progress.print_info("titan: nothing to do"),
@@ -86,7 +87,7 @@ impl FinalReport<'_> {
             | BatchOutcome::TasksFailed
             | BatchOutcome::Cancelled
             | BatchOutcome::InvalidValues => {
-                progress.print_info(&(summary_text() + &self.format_next_steps()));
+                progress.print_info(&summary_text());
             }
             BatchOutcome::NoWorkers => {
                 self.explain_no_workers();

@@ -9,8 +9,6 @@ use titan_engine::sinks::record::TaskRecord;
 use titan_manager::TaskLifecycle;
 use titan_platform::sync::lock;
 use titan_proto::capture::CaptureChannel;
-use titan_proto::failure::FailureKind;
-use titan_proto::id::JobId;
 use titan_proto::terminal::visible_text;
 use titan_store::spool::Spool;
 
@@ -24,14 +22,11 @@ const MAX_TAIL_BYTES: usize = 8_000;
 pub(crate) struct FailureExample {
     /// The tail of the task's stderr, as a terminal would show it.
     pub(crate) stderr: String,
-    pub(crate) job: JobId,
     pub(crate) task_index: u32,
-    pub(crate) kind: FailureKind,
     /// The values that were substituted into the task's command.
     pub(crate) values: Vec<Vec<u8>>,
     /// The task's command, quoted for pasting into a shell.
     pub(crate) command: String,
-    pub(crate) max_rss_bytes: u64,
     host_name: Option<String>,
 }
 
@@ -75,25 +70,8 @@ impl FailureExamples {
         let values = record.invocation.values.clone();
         let command = String::from_utf8_lossy(&record.invocation.command).into_owned();
         let host_name = record.host_name.clone();
-        let max_rss_bytes = record.outcome.process.map_or(0, |process| process.max_rss_bytes);
-        examples.insert(
-            reason.to_string(),
-            FailureExample {
-                stderr,
-                job: record.outcome.task.job,
-                task_index,
-                kind: reason.kind(),
-                values,
-                command,
-                max_rss_bytes,
-                host_name,
-            },
-        );
+        examples.insert(reason.to_string(), FailureExample { stderr, task_index, values, command, host_name });
         Ok(())
-    }
-
-    pub(crate) fn all(&self) -> Vec<FailureExample> {
-        lock(&self.0).values().cloned().collect()
     }
 
     pub(crate) fn get(&self, reason: &str) -> Option<FailureExample> {
