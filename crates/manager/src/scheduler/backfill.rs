@@ -32,7 +32,10 @@ impl<E: Eligibility> Planner<'_, E> {
         let mut decisions = Vec::new();
         let mut unreserved_counts: BTreeMap<QueueEntry, usize> = BTreeMap::new();
         for (id, reservation @ Reservation { entry, request, .. }) in self.scheduler.reservations.iter() {
-            let unreserved_count = unreserved_counts.entry(*entry).or_insert_with(|| self.waiting_count(*entry));
+            let unreserved_count = unreserved_counts.entry(*entry).or_insert_with(|| {
+                let max_count = self.scheduler.reservations.of(*entry).map(|(_, other)| other.task_count).sum();
+                self.waiting_count(*entry, max_count)
+            });
             let is_usable = |(task, worker): (TaskId, &Worker)| {
                 *self.view.jobs.request(task) == *request
                     && (self.eligibility.may_start(task) || self.is_waiting_replica(task, id))
@@ -75,11 +78,11 @@ impl<E: Eligibility> Planner<'_, E> {
         self.scheduler.reservations.on(id).iter().filter_map(revise).collect()
     }
 
-    /// Returns the number of an entry's tasks that may reserve.
-    fn waiting_count(&self, entry: QueueEntry) -> usize {
-        let SchedulerView { jobs, queue, workers, .. } = self.view;
+    /// Returns the number of an entry's tasks that may reserve, up to `max_count`.
+    fn waiting_count(&self, entry: QueueEntry, max_count: usize) -> usize {
+        let SchedulerView { jobs, queue, .. } = self.view;
         let is_single_row = queue.head_of(entry).is_some_and(|task| jobs.rows_differ(task.job));
-        if is_single_row { 1 } else { queue.count_equal_tasks(entry, workers.len()) }
+        if is_single_row { 1 } else { queue.count_equal_tasks(entry, max_count) }
     }
 
     /// Returns the next step in protecting a waiting task from `later_job`, which is about to use a worker.
@@ -102,8 +105,10 @@ impl<E: Eligibility> Planner<'_, E> {
             return None;
         }
         let reserved_counts = table.of(entry).map(|(id, other)| self.outstanding_count(&self.view.workers[&id], other));
-        let unreserved_count = self.waiting_count(entry).saturating_sub(reserved_counts.sum());
-        if unreserved_count == 0 {
+        let reserved_count: usize = reserved_counts.sum();
+        let count_unreserved =
+            |max_count: usize| self.waiting_count(entry, reserved_count + max_count).saturating_sub(reserved_count);
+        if count_unreserved(1) == 0 {
             return None;
         }
         let candidates = self.view.workers.iter().filter(|(id, worker)| is_reservable(*id, worker));
@@ -113,7 +118,7 @@ impl<E: Eligibility> Planner<'_, E> {
             let displaced = table.on(id).iter().rfind(|other| has_lower_priority(other))?;
             return Some(Decision::CancelReservation(id, displaced.entry));
         }
-        let task_count = self.count_to_reserve(worker, &request, later_job).min(unreserved_count);
+        let task_count = count_unreserved(self.count_to_reserve(worker, &request, later_job));
         let last_earlier_attempt = worker.newest_attempt();
         Some(Decision::Reserve(
             id,
@@ -138,7 +143,12 @@ impl<E: Eligibility> Planner<'_, E> {
             usage.add(request);
             additional_count += 1;
         }
-        if additional_count == 0 { 1 } else { additional_count + self.count_equal_attempts(worker, request, None) }
+        if additional_count == 0 {
+            return 1;
+        }
+        // The equal attempts include queued ones, which cannot all run at once.
+        let max_count = worker.capacity.concurrency(request) as usize;
+        (additional_count + self.count_equal_attempts(worker, request, None)).min(max_count)
     }
 
     /// Returns true if a worker's reservations allow it to get a task.

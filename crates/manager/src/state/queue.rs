@@ -276,13 +276,14 @@ impl TaskQueue {
         }
     }
 
-    /// Counts the tasks of an entry that have the priority of its first one, in at most `max_jobs` jobs.
-    pub(crate) fn count_equal_tasks(&self, entry: QueueEntry, max_jobs: usize) -> usize {
+    /// Counts the tasks of an entry that have the priority of its first one, up to `max_count`.
+    pub(crate) fn count_equal_tasks(&self, entry: QueueEntry, max_count: usize) -> usize {
         let Some(head) = self.head_of(entry) else { return 0 };
         let QueueEntry::Fresh(class) = entry else { return 1 };
-        let jobs = self.jobs_by_class[&class].iter().map(|(_, job)| *job).take(max_jobs);
+        // Each of these jobs has at least one task.
+        let jobs = self.jobs_by_class[&class].iter().map(|(_, job)| *job).take(max_count);
         let equal_jobs = jobs.take_while(|job| self.job(*job).priority == self.job(head.job).priority);
-        equal_jobs.map(|job| self.fresh_len(job) as usize).sum()
+        equal_jobs.map(|job| self.fresh_len(job) as usize).sum::<usize>().min(max_count)
     }
 
     /// Records that a change may have left a queued task without any suitable host.

@@ -119,7 +119,7 @@ impl MixRun<'_> {
         self.check_ended_reservations(&earlier_reservations);
         match self.harness.manager.next_wakeup() {
             None => self.check_waiting_tasks(),
-            // A committing task keeps its resources until then.
+            // A finished task keeps its resources until then.
             Some(wakeup) if Some(wakeup) != earlier_wakeup => {
                 self.push(wakeup.since(self.harness.now).as_millis() as u64 + 1, Event::Manager(ManagerEvent::Tick));
             }
@@ -231,6 +231,11 @@ impl MixRun<'_> {
             let host = self.mix.hosts[id.0 as usize];
             let mut reservations = self.reservations();
             reservations.retain(|(worker, ..)| *worker == id);
+            for (_, reservation, holder) in &reservations {
+                let needs = self.mix.needs(*holder);
+                let is_attainable = host.fits(needs, vec![needs; reservation.task_count - 1]);
+                assert!(is_attainable, "{holder} reserves {id:?} for more tasks than it can run");
+            }
             // The others also wait for this one, and then take its place.
             let first = reservations.iter().min_by_key(|(.., holder)| -self.mix.job_of(*holder).priority);
             if let Some((_, reservation, holder)) = first {
