@@ -6,6 +6,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use titan_proto::id::{Epoch, JobId};
 
+use crate::event::{AGENT_LABELS, LabelConstraint};
 use crate::id::HostId;
 use crate::policy::Placement;
 use crate::worker::Worker;
@@ -125,6 +126,15 @@ impl Default for ManagerConfig {
 }
 
 impl ManagerConfig {
+    /// Returns false if the configured labels of a host show that it cannot meet all constraints.
+    pub(crate) fn labels_may_match(&self, host: HostId, constraints: &[LabelConstraint]) -> bool {
+        let Some(labels) = self.configured_labels.get(&host) else { return true };
+        constraints.iter().all(|constraint| match labels.get(&constraint.label) {
+            Some(value) => constraint.value.as_ref().is_none_or(|wanted| wanted == value) != constraint.negated,
+            None => constraint.negated || AGENT_LABELS.contains(&constraint.label.as_str()),
+        })
+    }
+
     /// Returns true if a worker's load or free memory must be checked before each task starts.
     pub(crate) fn has_load_limits(&self) -> bool {
         self.max_load.is_some() || self.min_free_memory_bytes.is_some()

@@ -266,14 +266,16 @@ impl Manager {
         self.host_health.record_success(attempt_info, &summary, self.now, &mut self.effects);
         self.effects.push(ManagerEffect::AcceptResult { attempt, task, is_empty: summary.size_bytes == 0 });
         let result = AcceptedResult { task, attempt, host, process, summary };
-        if !self.jobs[task.job].spec.commits_outputs {
-            return self.complete_task(result);
-        }
-        self.start_commit(result);
-        if !self.jobs[task.job].dependents.is_empty()
-            && let Some(worker) = self.hosts.worker_on(host)
+        if let Some(id) = self.hosts.worker_on(host)
+            && let Some(worker) = self.workers.get(id)
         {
-            self.scheduler.start_commit_wait(task, worker, Duration::from_micros(summary.run_time_us), self.now);
+            let run_time = Duration::from_micros(summary.run_time_us);
+            self.scheduler.successor_waits.start(task, (id, worker), run_time, &self.jobs, self.now);
+        }
+        if self.jobs[task.job].spec.commits_outputs {
+            self.start_commit(result);
+        } else {
+            self.complete_task(result);
         }
     }
 

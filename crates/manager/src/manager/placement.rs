@@ -14,8 +14,17 @@ use crate::worker::StartMode;
 
 impl Manager {
     fn scheduler_view(&self) -> SchedulerView<'_> {
-        let Self { now, jobs, queue, locality, workers, hosts, .. } = self;
-        SchedulerView { now: *now, jobs, queue, locality, workers, host_count: hosts.up_or_starting_count() }
+        let Self { now, jobs, queue, locality, workers, hosts, config, .. } = self;
+        SchedulerView {
+            now: *now,
+            jobs,
+            queue,
+            locality,
+            workers,
+            host_count: hosts.up_or_starting_count(),
+            hosts,
+            config,
+        }
     }
 
     pub(super) fn planner(&self) -> Planner<'_, Self> {
@@ -25,7 +34,7 @@ impl Manager {
     /// Assigns queued tasks to workers until no task fits, or until the next start must wait for `--delay`.
     pub(super) fn place_tasks(&mut self) {
         self.admission.start_round(self.workers.healthy_count() as u64 >= u64::from(self.config.min_workers));
-        self.scheduler.expire_commit_waits(&self.jobs, self.now);
+        self.scheduler.successor_waits.expire(&self.jobs, self.now);
         if !self.admission.is_open() || self.is_stopping() {
             return;
         }

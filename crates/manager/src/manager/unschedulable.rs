@@ -7,7 +7,7 @@ use titan_proto::id::TaskId;
 use titan_proto::message::MAX_REASON_CHARS;
 
 use super::Manager;
-use crate::event::{AGENT_LABELS, HostId, LabelConstraint, ResourceRequest, WorkerCapacity};
+use crate::event::{HostId, LabelConstraint, ResourceRequest, WorkerCapacity};
 use crate::worker::{AssignedAttempt, Worker};
 
 /// Maximum number of hosts to list in an error message.
@@ -153,17 +153,10 @@ impl Manager {
 
     /// Returns an unreachable host that is not known to lack anything that `request` needs.
     fn unreachable_host_for(&self, request: &ResourceRequest) -> Option<HostId> {
-        let may_match = |host: HostId, constraint: &LabelConstraint| {
-            let Some(labels) = self.config.configured_labels.get(&host) else { return true };
-            match labels.get(&constraint.label) {
-                Some(value) => constraint.value.as_ref().is_none_or(|wanted| wanted == value) != constraint.negated,
-                None => constraint.negated || AGENT_LABELS.contains(&constraint.label.as_str()),
-            }
-        };
         let may_satisfy = |(host, capacity): &(HostId, Option<&WorkerCapacity>)| match capacity {
             _ if self.controls.dead_hosts.contains(host) => false,
             Some(capacity) => capacity.satisfies(request),
-            None => request.constraints.iter().all(|constraint| may_match(*host, constraint)),
+            None => self.config.labels_may_match(*host, &request.constraints),
         };
         self.hosts.unreachable().find(may_satisfy).map(|(host, _)| host)
     }

@@ -107,7 +107,7 @@ impl Manager {
     }
 
     /// Returns the earliest deadline at which the manager needs a tick: the end of a wait for a disconnected agent, a
-    /// preferred host or a commit, or of a retry delay, start delay or quarantine.
+    /// preferred host or a successor, or of a retry delay, start delay or quarantine.
     pub fn next_wakeup(&self) -> Option<Timestamp> {
         let hold_expiry = self.fencing.holds().map(|hold| hold.expires_at).min();
         let retry_time = self.retries.delayed().first().map(|(retry_at, _)| *retry_at);
@@ -118,7 +118,7 @@ impl Manager {
             self.admission.delayed_until(),
             quarantine_expiry,
             self.locality.next_deadline(self.now),
-            self.scheduler.next_deadline(),
+            self.scheduler.successor_waits.next_deadline(&self.jobs),
         ];
         deadlines.into_iter().flatten().min().filter(|_| !self.has_finished())
     }

@@ -7,7 +7,7 @@ use std::ops::Index;
 use titan_proto::id::JobId;
 
 use super::SchedulerView;
-use crate::event::ResourceRequest;
+use crate::event::{AGENT_LABELS, HostId, ResourceRequest};
 use crate::resources::ResourceUsage;
 use crate::worker::Worker;
 
@@ -25,9 +25,10 @@ pub(super) struct JobEstimate {
     /// Like `concurrency`, but just above that of the *bottleneck* if the job still fits while the bottleneck takes all
     /// that it can. The bottleneck is the scarce request with the most work left, which should never pause.
     pub(super) ranked_concurrency: f64,
-    /// The longest sequence of dependent tasks that starts with one of this job.
+    /// The longest sequence of dependent tasks that starts with one of this job. A job that waits for all of its
+    /// predecessor counts with all the rounds in which its tasks use a scarce resource.
     pub(super) chain_s: f64,
-    /// Like `chain_s`, plus the time for which the tasks of later jobs must queue for a scarce resource.
+    /// Like `chain_s`, but also counts those rounds for the later steps of a pipeline.
     pub(super) path_s: f64,
     /// Number of jobs that wait for this one, directly or not. A job with several dependencies is divided among them,
     /// which favors the tasks that unblock it soonest.
@@ -133,9 +134,11 @@ impl Estimates {
                 let (next_job, next) = (&view.jobs[dependent.job], self[dependent.job]);
                 let is_scarce = next.concurrency < slots;
                 let later_rounds = u64::from(next_job.pending_count.saturating_sub(1)) / next.concurrency;
-                let queueing_s = if is_scarce { later_rounds as f64 * next.ranked_duration_s() } else { 0.0 };
-                estimate.chain_s = estimate.chain_s.max(next.chain_s);
-                estimate.path_s = estimate.path_s.max(queueing_s + next.path_s);
+                let path_rounds = if is_scarce { later_rounds as f64 } else { 0.0 };
+                // The next step of a pipeline overlaps with this one.
+                let chain_rounds = if dependent.is_per_task { 0.0 } else { path_rounds };
+                estimate.chain_s = estimate.chain_s.max(chain_rounds * next.duration_s + next.chain_s);
+                estimate.path_s = estimate.path_s.max(path_rounds * next.ranked_duration_s() + next.path_s);
                 estimate.descendants += (1.0 + next.descendants) / next_job.spec.dependencies.len() as f64;
             }
             estimate.chain_s += estimate.duration_s;
@@ -189,7 +192,19 @@ fn fits_beside(request: &ResourceRequest, other: &ResourceRequest, view: Schedul
 /// Returns the number of starting hosts that can probably run a request. Hosts connect one by one, and the first should
 /// not fill up with tasks that the others can run too.
 fn starting_hosts_for(request: &ResourceRequest, view: SchedulerView<'_>) -> u64 {
-    let needs_special_host =
-        !request.constraints.is_empty() || !request.resources.is_empty() || request.gpu_thousandths > 0;
-    if needs_special_host { 0 } else { view.host_count.saturating_sub(view.workers.len() as u64) }
+    let starting_count = view.host_count.saturating_sub(view.workers.len() as u64);
+    let needs_unknown_feature = !request.resources.is_empty()
+        || request.gpu_thousandths > 0
+        || request.constraints.iter().any(|constraint| AGENT_LABELS.contains(&constraint.label.as_str()));
+    if needs_unknown_feature {
+        0
+    } else if starting_count == 0 || request.constraints.is_empty() {
+        starting_count
+    } else {
+        let has_labels = |host: &HostId| {
+            view.config.configured_labels.contains_key(host)
+                && view.config.labels_may_match(*host, &request.constraints)
+        };
+        view.hosts.starting().filter(has_labels).count() as u64
+    }
 }

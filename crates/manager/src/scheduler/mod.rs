@@ -7,6 +7,7 @@
 //! - [`ranking`]: the order of the jobs, which follows from those estimates.
 //! - [`placement`]: finds the first task in that order that fits on a worker.
 //! - [`backfill`]: lets later tasks use what an earlier one does not need, by means of [`reservations`].
+//! - [`successor_waits`]: keeps resources free for a task that is about to become ready.
 //! - [`worker_queues`]: how many tasks a worker gets in advance, and when they are taken back.
 
 mod backfill;
@@ -14,15 +15,15 @@ mod estimates;
 mod placement;
 mod ranking;
 mod reservations;
+mod successor_waits;
 mod worker_queues;
-
-use std::collections::BTreeMap;
-use std::time::Duration;
 
 use titan_proto::id::{JobId, TaskId};
 use titan_proto::time::Timestamp;
 
+use crate::config::ManagerConfig;
 use crate::event::{HostId, WorkerId};
+use crate::state::hosts::HostTable;
 use crate::state::jobs::JobTable;
 use crate::state::locality::LocalityTable;
 use crate::state::queue::{QueueEntry, TaskQueue};
@@ -32,9 +33,7 @@ pub(crate) use placement::Planner;
 use ranking::Ranking;
 pub(crate) use reservations::Reservation;
 use reservations::ReservationTable;
-
-/// A shorter task frees its resources before its commit, which would take a large part of its time.
-const MIN_RUN_TIME_FOR_COMMIT_WAIT: Duration = Duration::from_millis(200);
+use successor_waits::SuccessorWaits;
 
 /// The tasks and workers, as far as the scheduler may read them.
 #[derive(Clone, Copy)]
@@ -46,6 +45,8 @@ pub(crate) struct SchedulerView<'a> {
     pub(crate) workers: &'a WorkerTable,
     /// Number of hosts that are up or starting.
     pub(crate) host_count: u64,
+    pub(crate) hosts: &'a HostTable,
+    pub(crate) config: &'a ManagerConfig,
 }
 
 /// The restrictions on placement that have nothing to do with capacity.
@@ -89,9 +90,7 @@ pub(crate) enum Decision {
 pub(crate) struct Scheduler {
     ranking: Ranking,
     reservations: ReservationTable,
-    /// The tasks whose successors become ready with their commit, each with the time until which it keeps its
-    /// resources for them. Otherwise a lower-ranked task would always take the slot first.
-    commit_waits: BTreeMap<WorkerId, Vec<(TaskId, Timestamp)>>,
+    pub(crate) successor_waits: SuccessorWaits,
 }
 
 impl Scheduler {
@@ -119,28 +118,6 @@ impl Scheduler {
 
     pub(crate) fn cancel_reservation(&mut self, worker: WorkerId, entry: QueueEntry) {
         self.reservations.remove(worker, entry);
-    }
-
-    /// Records that a task with dependents has exited after `run_time`, and that its outputs are being committed.
-    pub(crate) fn start_commit_wait(&mut self, task: TaskId, worker: WorkerId, run_time: Duration, now: Timestamp) {
-        if run_time >= MIN_RUN_TIME_FOR_COMMIT_WAIT {
-            // Without the wait, the successor would wait for another task to finish, which takes about half a run time.
-            self.commit_waits.entry(worker).or_default().push((task, now + run_time / 2));
-        }
-    }
-
-    pub(crate) fn expire_commit_waits(&mut self, jobs: &JobTable, now: Timestamp) {
-        if self.commit_waits.is_empty() {
-            return;
-        }
-        for waits in self.commit_waits.values_mut() {
-            waits.retain(|(task, deadline)| now < *deadline && jobs.commits().contains_key(task));
-        }
-        self.commit_waits.retain(|_, waits| !waits.is_empty());
-    }
-
-    pub(crate) fn next_deadline(&self) -> Option<Timestamp> {
-        self.commit_waits.values().flatten().map(|(_, deadline)| *deadline).min()
     }
 
     #[cfg(test)]

@@ -152,18 +152,18 @@ impl<'a, E: Eligibility> Planner<'a, E> {
         })
     }
 
-    /// Returns true if a task does not need the resources that committing tasks keep for better successors.
+    /// Returns true if a task does not need the resources that finished tasks keep for better successors.
     fn leaves_room_for_successors(&self, task: TaskId, request: &ResourceRequest, id: WorkerId) -> bool {
-        let Some(waits) = self.scheduler.commit_waits.get(&id) else { return true };
+        let Some(finished_tasks) = self.scheduler.successor_waits.tasks_on(id) else { return true };
         let ranking = &self.scheduler.ranking;
         let worker = &self.view.workers[&id];
         let mut usage = worker.usage.clone();
-        for (committing_task, _) in waits {
-            if ranking[committing_task.job]
+        for finished_task in finished_tasks {
+            if ranking[finished_task.job]
                 .successor_position
                 .is_some_and(|position| position < ranking[task.job].position)
             {
-                usage.add(&self.view.jobs.request(*committing_task));
+                usage.add(&self.view.jobs.request(finished_task));
             }
         }
         worker.has_room(&usage, request)

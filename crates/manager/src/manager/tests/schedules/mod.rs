@@ -49,6 +49,23 @@ fn scarce_resources_are_used_throughout_in_either_order_of_jobs() {
 }
 
 #[test]
+fn first_host_leaves_job_to_starting_host_that_has_its_label() {
+    let labels =
+        |names: &[&str]| names.iter().map(|name| (name.to_string(), String::new())).collect::<BTreeMap<_, _>>();
+    let needing = |label: &str| {
+        let constraints = vec![crate::LabelConstraint { label: label.into(), value: None, negated: false }];
+        JobSpec { request: ResourceRequest { constraints, ..ResourceRequest::default() }, ..test_job(TaskCount(8)) }
+    };
+    let configured_labels = [(HOST_1, labels(&["x", "y"])), (HOST_2, labels(&["x"]))].into();
+    let mut harness = ManagerHarness::with_config(ManagerConfig { configured_labels, ..test_config() });
+    harness.launch_host(HOST_1);
+    harness.launch_host(HOST_2);
+    harness.submit_all(vec![needing("x"), needing("y")]);
+    harness.join_with_capacity(WORKER_1, WorkerCapacity { labels: labels(&["x", "y"]), ..capacity(SlotCount(2)) });
+    assert_eq!(BTreeSet::from_iter(harness.assigned_tasks().iter().map(|task| task.job)), [JOB_1].into());
+}
+
+#[test]
 fn large_tasks_use_special_host_only_if_they_are_the_bottleneck() {
     let labeled = MixHost { has_label: true, ..host(6) };
     for hosts in [[labeled, host(6)], [host(6), labeled]] {
@@ -95,6 +112,25 @@ fn tasks_that_wait_for_memory_leave_other_slots_to_small_tasks() {
 fn short_step_before_scarce_job_starts_before_longer_tasks() {
     let mix = Mix::on(&[host(4)]).with(MixJob { durations_ms: vec![3_000; 12], ..job(0) }).with(job(1));
     assert_near(12, &mix.then(after_job, MixJob { devices: 1, ..job(11) }), makespan_ms);
+}
+
+#[test]
+fn step_before_device_tasks_starts_before_large_tasks() {
+    let mix = Mix::on(&[host(4), MixHost { devices: 0, ..host(4) }]).with(MixJob { cpus: 4, ..job(6) }).with(job(1));
+    // The first host takes a large task before the second joins, which costs one second.
+    assert_near(7, &mix.then(after_job, MixJob { devices: 1, ..job(5) }), makespan_ms);
+}
+
+#[test]
+fn large_task_gets_slots_of_predecessors_that_finish_together() {
+    let other = MixJob { durations_ms: vec![2_000; 12], ..job(0) };
+    let (step, large) = (MixJob { priority: 1, ..job(1) }, MixJob { cpus: 4, priority: 1, ..job(1) });
+    let mix = Mix::on(&[host(4)]).with(other);
+    let one_job = mix.clone().with(MixJob { priority: 1, ..job(4) }).then(after_job, large.clone());
+    assert_near(8, &one_job, makespan_ms);
+    let four_jobs = (0..4).fold(mix, |mix, _| mix.with(step.clone()));
+    let dependencies = (1..=4).map(|id| after_job(JobId(id))).collect();
+    assert_near(8, &four_jobs.with(MixJob { dependencies, ..large }), makespan_ms);
 }
 
 #[test]
@@ -157,6 +193,31 @@ fn first_row_gets_all_of_its_inputs_early() {
 fn large_task_does_not_starve_behind_queue_for_device() {
     let mix = Mix::on(&[host(8)]).with(job(1)).then(after_job, MixJob { cpus: 4, ..job(1) });
     assert_near(4, &mix.with(MixJob { devices: 1, ..job(12) }).with(job(80)), end_of(JOB_1));
+}
+
+#[test]
+fn reservation_does_not_count_queued_tasks() {
+    let short = MixJob { durations_ms: vec![14; 10], ..job(0) };
+    let merge = MixJob { dependencies: vec![after_job(JOB_0), after_job(JOB_1)], ..short.clone() };
+    let large = MixJob { cpus: 2, needs_label: true, dependencies: vec![after_job(JOB_2)], ..short.clone() };
+    let hosts = [MixHost { devices: 2, ..host(2) }, MixHost { devices: 2, has_label: true, ..host(6) }];
+    let long = MixJob { durations_ms: [vec![1_460; 4], vec![1_560; 4], vec![1_400; 7]].concat(), ..job(0) };
+    let device = MixJob { devices: 1, durations_ms: vec![790, 830, 700, 700, 700, 910, 700, 800, 700, 700], ..job(0) };
+    let mix = Mix::on(&hosts).with(long).with(short).with(merge).with(device).with(large);
+    assert_eq!(run(&Mix { latency_ms: 600, ..mix }).len(), 55);
+}
+
+#[test]
+fn equal_tasks_keep_their_reservations_when_their_jobs_change_order() {
+    let short = |task_count| MixJob { durations_ms: vec![14; task_count], ..job(0) };
+    let mix = Mix::on(&[MixHost { memory_gib: 6, ..host(8) }, MixHost { memory_gib: 2, ..host(1) }])
+        .with(MixJob { memory_gib: 4, ..short(2) })
+        .then(after_matching_task, short(2))
+        .with(short(14))
+        .with(short(1))
+        .with(MixJob { durations_ms: vec![15], ..job(0) })
+        .with(MixJob { dependencies: vec![after_matching_task(JOB_2)], ..short(1) });
+    assert_eq!(run(&Mix { has_history: true, ..mix }).len(), 21);
 }
 
 #[test]
