@@ -1,5 +1,7 @@
 //! Builds a batch from a batch file.
 
+use std::cell::LazyCell;
+use std::collections::BTreeSet;
 use std::ffi::{OsStr, OsString};
 use std::fs;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
@@ -9,30 +11,35 @@ use titan_config::Error;
 use titan_config::toml_file::ErrorCollector;
 use titan_engine::tasks::kernel_array::{KernelArray, KernelJobError};
 use titan_spec::batch::job::EnvVar;
-use titan_spec::batch::{Batch, BatchFileInfo, BatchKind, RunSpec};
-use titan_spec::batch_file::{self, BatchFileContext, JobEntry, only};
+use titan_spec::batch::{Batch, BatchFileInfo, BatchKind, Job, RunSpec};
+use titan_spec::batch_file::select::{self, SelectError};
+use titan_spec::batch_file::{self, BatchFile, BatchFileContext, JobEntry};
 use titan_store::BatchStore;
 
 use crate::error::LifecycleError;
 use crate::frontend::Frontend;
-use crate::related_batches;
+use crate::records;
 
 /// The batch file to load, and the options for reading it.
 pub struct BatchFileRequest<'a> {
     pub path: &'a Path,
     /// The path as the user wrote it.
     pub display_path: &'a Path,
-    pub only: Option<Selection<'a>>,
+    pub selection: Option<Selection<'a>>,
     pub context: BatchFileContext,
     /// Environment variables for all jobs and services, which override those in the file.
     pub env: Vec<EnvVar>,
 }
 
-/// The only job or task to run.
+/// The jobs and tasks to run.
 #[derive(Clone, Copy)]
 pub struct Selection<'a> {
-    /// `JOB` or `JOB:N`.
-    pub job_or_task: &'a str,
+    /// The only ones, each as `JOB` or `JOB:N`.
+    pub only: &'a [String],
+    /// The jobs that run with all that they depend on.
+    pub until: &'a [String],
+    /// The jobs whose results are not reused.
+    pub forced: &'a [String],
     /// Where the earlier runs of the other jobs are stored. See [`StartOptions::batch_dir`](crate::StartOptions).
     pub batch_dir: Option<&'a Path>,
     pub frontend: &'a dyn Frontend,
@@ -45,17 +52,12 @@ pub fn load(batch: Batch, request: &BatchFileRequest<'_>) -> Result<Batch, Lifec
     let env = request.env.iter().map(env_argument);
     let file_info =
         BatchFileInfo { arguments: variables.chain(env).collect(), ..file.info(request.path, request.display_path) };
-    let batch = Batch { name: file.name.clone(), kind: BatchKind::File(file_info), ..batch };
-    if let Some(Selection { job_or_task, batch_dir, frontend }) = request.only {
-        let last_run =
-            |job: &str| related_batches::last_run(&batch, job, &BatchStore::locate(batch_dir).ok()?, frontend);
-        file = only::select(file, job_or_task, &last_run).map_err(Error::from)?;
-        for warning in &file.warnings {
-            frontend.warn_about(&batch, warning);
-        }
-    }
     let root = fs::canonicalize(&file.base_dir)
         .map_err(|source| LifecycleError::BaseDirMissing { path: file.base_dir.clone(), source })?;
+    let mut batch = Batch { name: file.name.clone(), kind: BatchKind::File(file_info), root, ..batch };
+    if let Some(selection) = &request.selection {
+        file = selection.apply(file, &mut batch).map_err(Error::from)?;
+    }
     let mut jobs = Vec::new();
     let mut errors = ErrorCollector::default();
     for JobEntry { mut job, spans, .. } in std::mem::take(&mut file.entries) {
@@ -70,7 +72,42 @@ pub fn load(batch: Batch, request: &BatchFileRequest<'_>) -> Result<Batch, Lifec
         jobs.push(job);
     }
     file.into_result(errors)?;
-    Ok(Batch { root, jobs, ..batch })
+    Ok(Batch { jobs, ..batch })
+}
+
+impl Selection<'_> {
+    /// Reduces `file`, and notes in `batch` which jobs are left out.
+    fn apply(&self, mut file: BatchFile, batch: &mut Batch) -> Result<BatchFile, SelectError> {
+        let names_in = |file: &BatchFile| -> BTreeSet<String> {
+            file.entries.iter().map(|entry| entry.job.name.clone()).collect()
+        };
+        let all_jobs = names_in(&file);
+        select::force(&mut file, self.forced)?;
+        if !self.only.is_empty() {
+            let record = LazyCell::new(|| {
+                records::open(
+                    batch,
+                    &BatchStore::locate(self.batch_dir).ok()?,
+                    /* is_needed */ true,
+                    self.frontend,
+                )
+            });
+            file = select::only(file, self.only, &|job: &Job| record.as_ref()?.last_run(job, &batch.root))?;
+        } else if !self.until.is_empty() {
+            file = select::until(file, self.until)?;
+        }
+        let omitted_jobs = &all_jobs - &names_in(&file);
+        if let Some(job) = self.forced.iter().find(|job| omitted_jobs.contains(*job)) {
+            return Err(SelectError::ForcedJobOmitted(job.clone()));
+        }
+        if let BatchKind::File(info) = &mut batch.kind {
+            info.omitted_jobs = omitted_jobs.into_iter().collect();
+        }
+        for warning in &file.warnings {
+            self.frontend.warn_about(batch, warning);
+        }
+        Ok(file)
+    }
 }
 
 /// Returns the argument that sets a variable. A value from the environment may be a password, so it is not spelled out.

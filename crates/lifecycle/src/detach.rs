@@ -30,7 +30,7 @@ impl BatchRun<'_> {
     /// Starts a new batch on its hosts, without running a manager locally. `placement` selects the hosts of the manager
     /// replicas.
     pub async fn detach(
-        self,
+        mut self,
         placement: &ReplicaPlacement,
         presenter: &dyn Presenter,
         mut shutdown: ShutdownReceiver,
@@ -38,7 +38,7 @@ impl BatchRun<'_> {
         if !self.prepared.batch().cluster.hosts.iter().any(can_run_detached) {
             return Err(Error::usage("cannot detach the batch: all of its hosts depend on the local machine").into());
         }
-        self.install_venv(presenter, &mut shutdown).await?;
+        self.set_up(/* is_detached */ true, presenter, &mut shutdown).await?;
         let Self { handle, mode, prepared, .. } = self;
         let cluster = &prepared.batch().cluster;
         let directory = prepared.directory();

@@ -75,6 +75,8 @@ pub enum LifecycleError {
 pub enum LifecycleStep {
     /// Installing the batch's Python environment.
     InstallVenv,
+    /// Deciding which tasks to reuse.
+    Plan,
     /// Starting a new batch on its hosts.
     StartDetached,
     /// Handing a running or interrupted batch over to its hosts.
@@ -85,6 +87,7 @@ impl LifecycleStep {
     fn interruption_message(self, batch: &StoredBatch) -> String {
         match self {
             Self::InstallVenv => "interrupted while installing the Python environment".to_owned(),
+            Self::Plan => "interrupted before any task started".to_owned(),
             Self::StartDetached => {
                 format!("interrupted before any task started; start the batch with: {}", batch.command("detach"))
             }

@@ -17,7 +17,8 @@
 //! - [`logs`] writes `--results` and `--joblog`. [`output_files`] names the files that capture background output.
 //! - [`handle`] finds and inspects a stored batch. [`control`], [`cancel`], [`detach`] and [`discard`] modify it.
 //! - [`reader`] reads a batch's tasks and output, wherever it runs.
-//! - [`inputs`] snapshots the inputs. [`related_batches`] finds other batches of the same file.
+//! - [`inputs`] snapshots the inputs. [`related_batches`] finds other batches of the same file, and
+//!   [`records`] remembers their results.
 //! - [`kernel`] validates a kernel run, [`output_paths`] the paths that options name, and [`scripts`] shell scripts.
 //!   [`streamed_values`] checks the values that arrive during a run.
 //! - [`environment`] compares the variables of a resume with those of the start. [`limits`] changes its task limits.
@@ -52,6 +53,7 @@ mod monitor;
 pub mod output_files;
 pub mod output_paths;
 mod reader;
+pub mod records;
 mod recover;
 mod related_batches;
 mod resume;
@@ -71,5 +73,5 @@ pub use reader::BatchReader;
 pub use recover::RecoveryGoal;
 pub use resume::{ResumeOptions, ResumeOutcome, default_batch_to_resume};
 pub use run::{BatchRun, FinishedRun, OpenBatch, RunMode};
-pub use start::{NewBatch, StartOptions, check, forecast};
+pub use start::{NewBatch, StartOptions, check, plan};
 pub use titan_control::selection::FileLists;

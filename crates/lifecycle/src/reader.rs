@@ -8,15 +8,17 @@ use kernels::PreviewPatch;
 use titan_config::Error;
 use titan_control::client::{BatchClient, SnapshotUpdater};
 use titan_control::selection::{FileLists, LogSelection, ResultPart};
+use titan_fs::parent_dir;
+use titan_manager::journal::ResultOrigin;
 use titan_proto::id::AttemptId;
 use titan_report::ReportSource;
 use titan_spec::batch::Job;
-use titan_store::StoredBatch;
 use titan_store::detached::DetachRecord;
 use titan_store::end_marker::{BatchLifecycle, EndMarker};
 use titan_store::history::{AttemptRecord, BatchHistory, HistoryReader, OutputExtent};
-use titan_store::spool::StoredResult;
+use titan_store::spool::{StoredResult, retained_output};
 use titan_store::view::BatchView;
+use titan_store::{BatchStore, StoredBatch};
 
 use crate::handle::BatchHandle;
 
@@ -156,6 +158,13 @@ impl BatchReader {
     /// Opens the stdout and stderr of an attempt, if any were stored and, for a detached batch, loaded.
     pub fn open_output(&self, attempt: &AttemptRecord) -> Option<StoredResult> {
         self.history().open_output(attempt, &self.result_dirs())
+    }
+
+    /// Opens the stdout and stderr of the attempt that made a reused result, if its batch still has any.
+    pub fn open_original_output(&self, origin: &ResultOrigin) -> Option<StoredResult> {
+        let batch = BatchStore::new(parent_dir(&self.stored.path)).resolve(&origin.batch.id).ok()?;
+        let attempt = origin.attempt.filter(|_| batch.key() == origin.batch)?;
+        retained_output::open(&batch.path, Some(attempt), Some(origin.task))
     }
 
     pub fn report_source(&self) -> ReportSource<'_> {

@@ -1,16 +1,10 @@
-//! Finds other batches of the same batch file, to reuse their results and durations, and to warn about conflicting outputs.
+//! Finds other batches of the same batch file, to reuse their durations and to warn about conflicting outputs.
 
 use titan_config::text::pluralize;
-use titan_config::values::combine::ValueRow;
-use titan_manager::TaskLifecycle;
-use titan_project::reuse::ReuseCache;
 use titan_proto::id::BatchId;
-use titan_spec::batch::{Batch, BatchFileInfo, BatchKind, Job, JobValues};
-use titan_spec::batch_file::last_run::LastRun;
+use titan_spec::batch::{Batch, BatchFileInfo, BatchKind, Job};
 use titan_store::end_marker::BatchLifecycle;
-use titan_store::history::HistoryReader;
 use titan_store::owner::BatchOwner;
-use titan_store::specification::reject_legacy;
 use titan_store::view::BatchOverview;
 use titan_store::{BatchStore, StoredBatch, job_durations};
 
@@ -41,15 +35,6 @@ fn is_idle(batch: &StoredBatch) -> bool {
     BatchOwner::detect(&batch.path).process().is_none()
 }
 
-/// Returns the reusable results of earlier batches. The result is empty unless `batch` enables reuse.
-pub(crate) fn reusable_results(batch: &Batch, store: &BatchStore, frontend: &dyn Frontend) -> ReuseCache {
-    if !batch.settings.reuse_results {
-        return ReuseCache::default();
-    }
-    let idle_batches: Vec<StoredBatch> = find(batch, store, frontend).map(|(other, _)| other).filter(is_idle).collect();
-    ReuseCache::from_batches(idle_batches.iter(), &batch.root)
-}
-
 /// Gives a batch of several jobs the durations from the newest batch that has recorded any.
 pub(crate) fn inherit_durations(batch: &mut Batch, store: &BatchStore, frontend: &dyn Frontend) {
     if batch.jobs.len() < 2 {
@@ -59,34 +44,6 @@ pub(crate) fn inherit_durations(batch: &mut Batch, store: &BatchStore, frontend:
     if let BatchKind::File(file) = &mut batch.kind {
         file.earlier_durations_us = durations.unwrap_or_default();
     }
-}
-
-/// Returns the outputs of the newest batch that has an entire job, and of the single tasks that were run after it.
-/// Returns `None` unless they include every task of the job.
-pub(crate) fn last_run(batch: &Batch, job_name: &str, store: &BatchStore, frontend: &dyn Frontend) -> Option<LastRun> {
-    let mut single_tasks = LastRun::default();
-    for (other, _) in find(batch, store, frontend) {
-        let earlier = other.specification(&reject_legacy).ok()?.batch;
-        let Some(job) = earlier.jobs.iter().find(|job| job.name == job_name) else { continue };
-        let is_single_task = matches!(&job.values, JobValues::Array(array) if array.count() < array.total_count());
-        let history = HistoryReader::read_stopped(&other.path, Some(earlier)).ok()?;
-        let mut run = LastRun::default();
-        for task in history.tasks().filter(|task| task.job_name() == job_name) {
-            let row: ValueRow = task.values().into_iter().map(Into::into).collect();
-            let files = match single_tasks.0.get(&row) {
-                Some(files) => files,
-                None if task.state == TaskLifecycle::Completed => task.committed_files(),
-                None if is_single_task => continue,
-                None => return None,
-            };
-            run.0.entry(row).or_default().extend_from_slice(files);
-        }
-        if !is_single_task {
-            return Some(run);
-        }
-        single_tasks.0.extend(run.0);
-    }
-    None
 }
 
 /// Suggests `--reuse` if the file was edited since its last batch, or if that batch did not complete.

@@ -22,7 +22,7 @@ use crate::handle::BatchHandle;
 use crate::inputs::{self, InputVersion};
 use crate::limits::TaskLimits;
 use crate::run::{OpenBatch, RunMode};
-use crate::{environment, kernel, known_hosts, related_batches};
+use crate::{environment, kernel, known_hosts, records, related_batches};
 
 #[derive(Debug, Default)]
 pub struct ResumeOptions {
@@ -115,7 +115,9 @@ impl BatchHandle {
             );
         }
         related_batches::warn_about_conflicts(batch, &store, Some(&stored.id), &**frontend);
-        open_batch.engine_options.reuse = related_batches::reusable_results(batch, &store, &**frontend);
+        if batch.settings.reuse_results {
+            open_batch.engine_options.record = records::open_for_run(batch, &store, &**frontend);
+        }
         open_batch.engine_options.retired_hosts = retired_hosts;
         open_batch.engine_options.should_retry_failed =
             options.retry_failed && !open_batch.recovered.is_cancel_requested;

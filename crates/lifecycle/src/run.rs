@@ -7,6 +7,7 @@ use titan_control::client::BatchClient;
 use titan_engine::driver::{BatchDisposition, RunReport};
 use titan_engine::on_finish;
 use titan_engine::outcome::{self, BatchOutcome};
+use titan_engine::run::plan::PlanOptions;
 use titan_engine::run::{EngineOptions, PreparedBatch};
 use titan_engine::summary::{DeliverySummary, RunSummary};
 use titan_engine::tally::files::FileSummary;
@@ -62,8 +63,6 @@ pub struct BatchRun<'a> {
     pub retry_failed: bool,
     log_mode: LogMode,
     is_recovery: bool,
-    /// The results of earlier batches that tasks may reuse.
-    reuse_cache: ReuseCache,
 }
 
 /// The result of a run. A run that hits a local write error returns a [`LifecycleError`] instead.
@@ -96,7 +95,6 @@ impl OpenBatch {
             let frontend = Arc::clone(&self.handle.frontend);
             options.on_warning = Arc::new(move |message| frontend.warn(message));
         }
-        let reuse_cache = options.reuse.clone();
         let retry_failed = options.should_retry_failed;
         let prepared = match self.mode {
             RunMode::Download(_) => PreparedBatch::for_download(&self.batch, &self.directory, recovered)?,
@@ -109,7 +107,6 @@ impl OpenBatch {
             retry_failed,
             log_mode: self.log_mode,
             is_recovery: self.is_recovery,
-            reuse_cache,
         })
     }
 }
@@ -127,12 +124,12 @@ impl BatchRun<'_> {
 
     /// Runs the batch, or downloads its results, until it finishes, is detached or is stopped.
     pub async fn execute(
-        self,
+        mut self,
         presenter: &mut dyn Presenter,
         mut shutdown: ShutdownReceiver,
     ) -> Result<FinishedRun, LifecycleError> {
-        self.install_venv(presenter, &mut shutdown).await?;
-        let Self { handle, mode, prepared, log_mode, reuse_cache, is_recovery, .. } = self;
+        self.set_up(/* is_detached */ false, presenter, &mut shutdown).await?;
+        let Self { handle, mode, prepared, log_mode, is_recovery, .. } = self;
         let client = BatchClient::new(&handle.stored);
         let finalizer = RunFinalizer {
             handle,
@@ -143,7 +140,7 @@ impl BatchRun<'_> {
             is_first_run: prepared.is_new(),
             is_recovery,
             naming: Arc::clone(prepared.naming()),
-            reuse_cache,
+            reuse_cache: prepared.reuse().clone(),
         };
         let had_retained_files = prepared.recovered().has_retained_files;
         let had_repeated_tasks = prepared.recovered().has_repeated_tasks;
@@ -168,26 +165,48 @@ impl BatchRun<'_> {
         finalizer.finalize(run_report, presenter).await
     }
 
-    /// Installs the Python environment, if the batch has one. A new batch is discarded if that fails.
-    pub(crate) async fn install_venv(
-        &self,
+    /// Installs the Python environment, if the batch has one, and applies the plan of a new batch with `--reuse`. A new
+    /// batch is discarded if that fails.
+    pub(crate) async fn set_up(
+        &mut self,
+        is_detached: bool,
         presenter: &dyn Presenter,
         shutdown: &mut ShutdownReceiver,
     ) -> Result<(), LifecycleError> {
-        if let RunMode::Download(_) = self.mode {
-            return Ok(());
-        }
-        let on_info = |message: &str| presenter.show(MessageLevel::Info, message);
-        let on_warning = |message: &str| presenter.show(MessageLevel::Warning, message);
-        let result = tokio::select! {
-            biased;
-            result = self.prepared.install_venv(&on_info, &on_warning) => result.map_err(LifecycleError::from),
-            reason = shutdown.next() => Err(self.handle.interrupted_error(LifecycleStep::InstallVenv, reason)),
+        let result = match self.mode {
+            RunMode::Download(_) => Ok(()),
+            _ => self.install_venv_and_plan(is_detached, presenter, shutdown).await,
         };
         if result.is_err() && matches!(self.mode, RunMode::New) {
             self.prepared.directory().discard();
         }
         result
+    }
+
+    async fn install_venv_and_plan(
+        &mut self,
+        is_detached: bool,
+        presenter: &dyn Presenter,
+        shutdown: &mut ShutdownReceiver,
+    ) -> Result<(), LifecycleError> {
+        let on_info = |message: &str| presenter.show(MessageLevel::Info, message);
+        let on_warning = |message: &str| presenter.show(MessageLevel::Warning, message);
+        tokio::select! {
+            biased;
+            result = self.prepared.install_venv(&on_info, &on_warning) => result?,
+            reason = shutdown.next() => return Err(self.handle.interrupted_error(LifecycleStep::InstallVenv, reason)),
+        }
+        if !self.prepared.reuse().is_enabled() || !self.prepared.is_new() {
+            return Ok(());
+        }
+        let plan = tokio::select! {
+            plan = self.prepared.plan(PlanOptions { is_detached, is_dry_run: false }) => plan?,
+            reason = shutdown.next() => return Err(self.handle.interrupted_error(LifecycleStep::Plan, reason)),
+        };
+        for line in self.prepared.explain(&plan) {
+            on_info(&line);
+        }
+        Ok(self.prepared.apply_plan(plan).await?)
     }
 }
 
@@ -220,13 +239,15 @@ impl RunFinalizer<'_> {
             return Ok(FinishedRun { outcome, run_report });
         }
         let output_report = std::mem::take(&mut run_report.output_report);
+        let reused_counts = self.reuse_cache.reused_counts();
         let file_summary = FileSummary::after_run(
             self.directory,
             self.batch,
             run_report.has_retained_files || run_report.has_repeated_tasks,
             output_report,
         )
-        .await;
+        .await
+        .with_reused_jobs(self.batch, reused_counts.keys());
         // Only the first run can establish this, because a host may have been usable in an earlier run.
         let hosts_never_usable =
             self.is_first_run && presenter.tally().current_hosts().all(|host| host.has_permanent_error);
@@ -238,6 +259,7 @@ impl RunFinalizer<'_> {
                 UnfetchedList::save_without_remote_files(self.directory.path());
             }
         }
+        self.handle.record_results(self.batch);
         let should_list_outputs = run_report.shutdown_reason.is_none() && run_report.write_error.is_none();
         let has_kernel = self.batch.jobs.iter().any(|job| !job.is_command());
         let summary = RunSummary {
@@ -249,7 +271,7 @@ impl RunFinalizer<'_> {
             naming: &self.naming,
             ended_at: Instant::now(),
             delivery: Some(DeliverySummary {
-                reused_tasks: self.reuse_cache.reused_count(),
+                reused_tasks: reused_counts.values().sum(),
                 kernel_report: run_report.sink_reports.as_deref().and_then(<[_]>::first),
                 encoding_time: if has_kernel { run_report.output_finish_time } else { Duration::ZERO },
                 output_paths: run_report

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use titan_config::Error;
-use titan_engine::run::forecast::JobForecast;
+use titan_engine::run::plan::{Plan, PlanOptions};
 use titan_engine::run::{EngineOptions, PreparedBatch};
 use titan_engine::runtime::block_on;
 use titan_manager::journal::RecoveredState;
@@ -20,7 +20,7 @@ use crate::frontend::Frontend;
 use crate::handle::BatchHandle;
 use crate::logs::LogMode;
 use crate::run::{OpenBatch, RunMode};
-use crate::{environment, inputs, kernel, output_paths, related_batches, scripts, streamed_values};
+use crate::{environment, inputs, kernel, output_paths, records, related_batches, scripts, streamed_values};
 
 #[derive(Default)]
 pub struct StartOptions<'a> {
@@ -44,10 +44,10 @@ impl NewBatch {
         options: StartOptions<'_>,
         frontend: Arc<dyn Frontend>,
     ) -> Result<Self, LifecycleError> {
-        let store = BatchStore::locate(options.batch_dir)?;
+        let store = BatchStore::locate(options.batch_dir)?.with_removal_hook(records::save_before_removal);
         inspect(&batch, &store, &options, &*frontend)?;
         related_batches::inherit_durations(&mut batch, &store, &*frontend);
-        let reuse_cache = related_batches::reusable_results(&batch, &store, &*frontend);
+        let record = records::open_for_run(&batch, &store, &*frontend);
         let header = BatchHeader {
             name: batch.name.clone(),
             command_line: options.command_line,
@@ -73,7 +73,7 @@ impl NewBatch {
             recovered: RecoveredState::default(),
             mode,
             log_mode: if options.append_to_logs { LogMode::Append } else { LogMode::Replace },
-            engine_options: EngineOptions { reuse: reuse_cache, value_observer, ..options.engine_options },
+            engine_options: EngineOptions { record, value_observer, ..options.engine_options },
             is_recovery: false,
         }))
     }
@@ -104,13 +104,19 @@ pub fn check(batch: &Batch, options: &StartOptions<'_>, frontend: &dyn Frontend)
     Ok(())
 }
 
-/// Predicts which tasks `--reuse` would run, without storing anything.
-pub fn forecast(batch: &Batch, options: &StartOptions<'_>, frontend: &dyn Frontend) -> Result<Vec<JobForecast>, Error> {
+/// Decides which tasks `--reuse` would run, without storing a batch.
+pub fn plan(
+    batch: &Batch,
+    options: &StartOptions<'_>,
+    is_detached: bool,
+    frontend: &dyn Frontend,
+) -> Result<Plan, Error> {
     let store = BatchStore::locate(options.batch_dir)?;
-    let reuse = related_batches::reusable_results(batch, &store, frontend);
+    let record = records::open_for_run(batch, &store, frontend);
     let directory = store.create_for_dry_run(RandomState::new().hash_one(now_ms()))?;
-    let options = EngineOptions { reuse, ..EngineOptions::default() };
-    block_on(PreparedBatch::new(batch, &directory, RecoveredState::default(), options)?.forecast())
+    let options = EngineOptions { record, ..EngineOptions::default() };
+    let prepared = PreparedBatch::new(batch, &directory, RecoveredState::default(), options)?;
+    block_on(prepared.plan(PlanOptions { is_detached, is_dry_run: true }))
 }
 
 /// Reports the mistakes and gives the notices that need no batch directory.

@@ -33,8 +33,8 @@
 //! - `titan fetch` and `--venv` contact a host without a manager, by running the agent in a request-reply mode.
 //! - Hosts cache a Python environment by the hash of its dependency files. Each batch adds a *project layer*: editable
 //!   installs of the project's own packages, which are built locally and redirected to the task directory. Editing the
-//!   project therefore reinstalls no dependency and affects no running batch. The hash by which `--reuse` recognizes a
-//!   task covers both the dependency files and the layer.
+//!   project therefore reinstalls no dependency and affects no running batch. The signature by which `--reuse` recognizes
+//!   a task covers both the dependency files and the layer.
 
 #![forbid(unsafe_code)]
 #![expect(missing_docs, reason = "internal crate; self-explanatory items are not documented")]

@@ -1,185 +1,303 @@
 //! Implements `--reuse`: skips tasks that an earlier batch of the same batch file has completed, if their outputs still
 //! exist.
 //!
-//! Tasks are matched by *identity*: a hash of the command, the environment, stdin, the input contents and the declared
-//! outputs. If several tasks have the same identity, each earlier result is reused at most once.
+//! Tasks are matched by their *signatures*: hashes of the command, the environment, the inputs and the paths of the
+//! outputs. If several tasks have the same signature, each earlier result is reused at most once.
 //!
-//! The identity does not cover undeclared inputs or side effects. Three rules compensate for that:
+//! A signature does not cover undeclared inputs or side effects. Three rules compensate for that:
 //!
-//! - A result is not reused once the task has run with another identity, even if that left the outputs as they were.
+//! - A result is not reused once the task has run with another signature, even if that left the outputs as they were.
 //! - If a task wrote no files, its result is reused only from the newest batch that ran the task.
 //! - If a task waits for another without receiving its files, its result is reused only if it is the newer one.
+//!
+//! # Layout
+//! - [`record`]: the results of a batch file's runs.
+//! - [`signature`]: what a task is recognized by. [`legacy`]: what older releases recognized it by.
+//! - [`lookup`]: finds the result that matches a task. [`shared`]: compares shared inputs.
+//! - [`outputs`]: checks the outputs of that result.
+//! - [`reason`]: why a task is not reused.
 
-mod earlier;
+mod legacy;
+mod lookup;
+mod outputs;
+mod reason;
+pub mod record;
+mod shared;
 mod signature;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 
-use titan_fs::{UMASK, parent_dir};
+use titan_config::values::combine::ValueRow;
+use titan_fs::parent_dir;
 use titan_manager::journal::{
-    CommittedContent, CommittedFile, FileAttributes, OutputCaveat, OutputNote, OutputNoteKind, TaskFingerprint,
-    TaskIdentity,
+    CommittedContent, JournalEntry, NamedFilesCheck, OutputNote, OutputNoteKind, PartList, RecoveredState,
+    SignaturePart, StoredSignature,
 };
 use titan_platform::sync::lock;
+use titan_proto::codec;
 use titan_proto::files::BlobId;
-use titan_proto::id::TaskId;
+use titan_proto::id::{JobId, TaskId};
 use titan_spec::batch::Batch;
+use titan_spec::batch::deferred::DeferredArray;
 use titan_spec::order::{PartnerKey, TaskOrder};
 use titan_spec::paths::path_from_bytes;
 use titan_store::StoredBatch;
-use titan_store::hash::hash_file;
 use titan_store::versions::VersionStore;
 
-use crate::files::contents::content_at;
-use crate::files::{SharedVersionIndex, listing};
-use crate::snapshot::{BatchOutputs, InputSnapshot};
-use earlier::EarlierResults;
-pub use signature::{RerunReason, TaskSignature, short_hash};
+use crate::files::SharedVersionIndex;
+use crate::files::contents::InputHasher;
+use crate::snapshot::InputSnapshot;
+use lookup::{Claims, ResultId, ResultIndex};
+use outputs::OutputChecker;
+pub use outputs::ReusedResult;
+pub(crate) use outputs::{OutputState, ReusedFile};
+pub use reason::RerunReason;
+use record::Record;
+pub use signature::TaskSignature;
+pub(crate) use signature::part_list;
 
-/// An output file of a reused task.
-#[derive(Debug, Clone)]
-pub(crate) struct ReusedFile {
-    pub(crate) file: CommittedFile,
-    /// The mode and modification time that the file should have, if they are known.
-    pub(crate) attributes: Option<FileAttributes>,
-    /// The path to restore the output from. `None` if the file in the project needs no restoring.
-    ///
-    /// If another task has overwritten the output, this is a saved copy in a batch directory. If only the attributes
-    /// have changed, it is the file in the project itself.
-    pub(crate) restore_from: Option<PathBuf>,
-}
+/// Maximum size of the paths in all signatures of a batch. Later signatures cannot name the file that has changed.
+const MAX_SIGNED_FILE_BYTES: usize = 64 << 20;
 
-/// The result of a task of an earlier batch, which is used instead of running the task again.
-#[derive(Debug, Clone)]
-pub struct ReusedResult {
-    pub(crate) files: Vec<ReusedFile>,
-    /// The earlier task's warnings, by path: inputs that it deleted, declared outputs that it did not write, and output
-    /// patterns that may also match older files.
-    pub(crate) caveats: Vec<(Vec<u8>, OutputCaveat)>,
-    /// When the task ran, in Unix milliseconds.
-    ran_at_ms: u64,
-}
-
-/// A shared handle to the reusable results of earlier batches. The default value reuses nothing.
+/// A shared handle to the results that a batch may reuse, and to those that it has reused.
 #[derive(Debug, Clone, Default)]
-pub struct ReuseCache(Option<Arc<Mutex<ReuseState>>>);
+pub struct ReuseCache {
+    /// `None` without `--reuse`.
+    results: Option<Arc<EarlierResults>>,
+    state: Arc<Mutex<ReuseState>>,
+}
+
+#[derive(Debug)]
+struct EarlierResults {
+    index: ResultIndex,
+    /// The directory of all batches.
+    store_dir: PathBuf,
+}
 
 #[derive(Debug, Default)]
 struct ReuseState {
-    /// The project directory.
-    root: PathBuf,
-    earlier: EarlierResults,
-    /// The results of reused tasks that have not been committed yet. [`ReuseCache::take_pending_result`] removes them.
-    pending_results: BTreeMap<TaskId, ReusedResult>,
-    /// When the result of each reused task was made. All other tasks count as running now, including those that a
-    /// previous process has finished.
+    claims: Claims,
+    /// What the plan has decided for the tasks that have not been dispatched: their result, or `None` if they run.
+    planned: BTreeMap<TaskId, Option<Box<Reuse>>>,
+    /// The results of reused tasks that have not been committed yet.
+    uncommitted_results: BTreeMap<TaskId, ReusedResult>,
+    /// When the result of each reused task was made. All other tasks count as running now.
     ran_at_ms: BTreeMap<TaskId, u64>,
     /// The latest time at which one of the partners with a key ran.
     partners_ran_at_ms: BTreeMap<PartnerKey, u64>,
+    /// The jobs for which the user has been told why they run.
+    explained_jobs: BTreeSet<JobId>,
+    signed_file_bytes: usize,
+}
+
+/// An earlier result that can take the place of a task.
+#[derive(Debug)]
+pub struct Reuse {
+    pub result: ReusedResult,
+    id: ResultId,
+    signature: StoredSignature,
+    named_files: PartList,
 }
 
 impl ReuseCache {
-    /// Loads the results that `batches`, ordered newest first, have committed under `root`.
-    pub fn from_batches<'b>(batches: impl Iterator<Item = &'b StoredBatch>, root: &Path) -> Self {
-        let earlier = EarlierResults::load(batches);
-        Self(Some(Arc::new(Mutex::new(ReuseState { root: root.to_owned(), earlier, ..ReuseState::default() }))))
+    /// Creates the cache of a batch. Without a record, it reuses nothing more than `recovered` has.
+    pub fn new(
+        record: Option<Record>,
+        batch: &Batch,
+        stored: &StoredBatch,
+        snapshot: &InputSnapshot,
+        recovered: &RecoveredState,
+    ) -> Self {
+        let results = record.map(|record| EarlierResults {
+            index: ResultIndex::new(record, batch, stored.key(), snapshot),
+            store_dir: parent_dir(&stored.path).to_owned(),
+        });
+        let state = ReuseState { ran_at_ms: recovered.reused_tasks.clone(), ..ReuseState::default() };
+        Self { results: results.map(Arc::new), state: Arc::new(Mutex::new(state)) }
     }
 
-    /// Registers the current batch, which is stored in `batch_dir`.
+    /// Returns a cache with the same earlier results, of which it has reused none.
+    #[must_use]
+    pub fn for_planning(&self) -> Self {
+        Self { results: self.results.clone(), state: Arc::default() }
+    }
+
+    pub fn is_enabled(&self) -> bool {
+        self.results.is_some()
+    }
+
+    /// Returns `true` if no run of the batch file has started a task, as far as the record knows.
+    pub fn is_record_empty(&self) -> bool {
+        self.results.as_ref().is_none_or(|results| results.index.record.jobs.values().all(|job| job.tasks.is_empty()))
+    }
+
+    /// Finds and claims the result for a task whose predecessors have finished, using blocking I/O.
     ///
-    /// An earlier batch's outputs may be among the current batch's inputs, which changes the task identities. If the
-    /// inputs of the two batches differ in nothing else, this method marks the inputs as equivalent in `snapshot`, so
-    /// that the earlier tasks still match.
-    pub fn register_current_batch(&self, batch: &Batch, batch_dir: &Path, snapshot: Option<&mut InputSnapshot>) {
-        let Some(mut state) = self.0.as_deref().map(lock) else { return };
-        if let Some(snapshot) = snapshot {
-            snapshot.add_identity_aliases(batch, &state.earlier.outputs_by_batch_dir);
-        }
-        state.earlier.outputs_by_batch_dir.push((batch_dir.to_owned(), BatchOutputs::new()));
-    }
-
-    /// Tries to reuse an earlier result for a task whose dependencies have finished. Returns when that result was made.
-    pub fn try_reuse(
+    /// If `may_be_absent`, the outputs are temporary and need not exist.
+    pub fn find(
         &self,
         task: TaskId,
         signature: &TaskSignature,
         versions: &SharedVersionIndex,
-    ) -> Result<u64, RerunReason> {
-        let mut state = self.0.as_deref().map(lock).ok_or(RerunReason::NoResult)?;
-        state.ran_at_ms.remove(&task);
-        let mut reason = None;
-        for &(identity, not_before_ms) in &signature.identities {
-            let candidates = state.earlier.candidates.get_mut(&TaskIdentity::from_sha256(identity));
-            let Some(result) =
-                candidates.and_then(|results| results.pop_if(|result| result.ran_at_ms >= not_before_ms))
-            else {
-                continue;
-            };
-            let order_check = state.check_predecessors(task, signature, result.ran_at_ms, &versions.lock().order);
-            match order_check.and_then(|()| state.prepare_result(&result)) {
-                Ok(prepared) => {
-                    state.pending_results.insert(task, prepared);
-                    state.ran_at_ms.insert(task, result.ran_at_ms);
-                    return Ok(result.ran_at_ms);
-                }
-                Err(error) => drop(reason.get_or_insert(error)),
-            }
-        }
-        // The outputs of an older result are usually gone because of a change, which is then the better explanation.
-        let fallback = if signature.has_shared_inputs { RerunReason::SharedInputs } else { RerunReason::NoResult };
-        let change = state.compare(versions.lock().order.job_name(task.job), signature.fingerprint);
-        Err(change.or(reason).unwrap_or(fallback))
+        hasher: &InputHasher,
+        may_be_absent: bool,
+    ) -> Result<Reuse, RerunReason> {
+        let results = self.results.as_ref().ok_or(RerunReason::NoResult)?;
+        let query = results.index.query(task.job, signature)?;
+        let id = results.index.find(&query, &mut lock(&self.state).claims)?;
+        let result = results.check_outputs(id, hasher, may_be_absent)?;
+        let ran_at_ms = results.index.result(id).origin.ran_at_ms;
+        let order = &versions.lock().order;
+        lock(&self.state).check_predecessors(task, &signature.producers, ran_at_ms, order)?;
+        Ok(Reuse { result, id, signature: query.stored, named_files: query.named_files })
     }
 
-    /// Returns why a task of the job called `job_name` runs whatever its input files are, if there is such a reason.
-    pub fn definition_change(&self, job_name: &str, signature: &TaskSignature) -> Option<RerunReason> {
-        let state = lock(self.0.as_ref()?);
-        // An older task with the same definition may still match. One from before batch format 5 has no fingerprint.
-        let TaskFingerprint { command, environment, .. } = signature.fingerprint;
-        let may_match = [None, Some((command, environment))]
-            .iter()
-            .any(|definition| state.earlier.definitions.contains(definition));
-        state.compare(job_name, signature.fingerprint).filter(|reason| !may_match && *reason != RerunReason::Files)
+    /// Checks the outputs again, because the project has changed since they were found.
+    pub fn refresh(&self, reuse: &mut Reuse, hasher: &InputHasher) -> Result<(), RerunReason> {
+        let results = self.results.as_ref().ok_or(RerunReason::NoResult)?;
+        reuse.result = results.check_outputs(reuse.id, hasher, reuse.result.has_absent_files())?;
+        Ok(())
     }
 
-    /// Makes the outputs of a reused task visible to its successors in a dry run, without changing the project.
-    pub fn publish_without_commit(
+    /// Returns why a task runs whatever its input files are, if there is such a reason.
+    pub fn definition_change(&self, job: JobId, signature: &TaskSignature) -> Option<RerunReason> {
+        let index = &self.results.as_ref()?.index;
+        index.query(job, signature).map_or_else(Some, |query| index.definition_change(&query))
+    }
+
+    /// Returns the rows that a job has read from the same outputs as `versions` has now.
+    pub fn recorded_rows(
+        &self,
+        job: JobId,
+        array: &DeferredArray,
+        versions: &SharedVersionIndex,
+    ) -> Option<Vec<ValueRow>> {
+        let versions = versions.lock();
+        let (hash, rows) = self.results.as_ref()?.index.record.jobs.get(versions.order.job_name(job))?.rows.as_ref()?;
+        let files = array.definition.producers().into_iter().flat_map(|producer| versions.versions_of_job(producer));
+        (rows_source_hash(array, files.map(|(path, version)| (&path[..], version.content))) == *hash)
+            .then(|| rows.clone())
+    }
+
+    /// Makes a task count as reused, and its outputs visible to its successors, without changing the project.
+    pub fn assume_reused(
         &self,
         task: TaskId,
+        reuse: &Reuse,
         versions: &SharedVersionIndex,
         store: &VersionStore,
     ) -> io::Result<()> {
-        let Some(mut state) = self.0.as_deref().map(lock) else { return Ok(()) };
+        let Some(results) = &self.results else { return Ok(()) };
+        lock(&self.state).ran_at_ms.insert(task, results.index.result(reuse.id).origin.ran_at_ms);
         let mut versions = versions.lock();
-        for ReusedFile { file, attributes, restore_from } in
-            state.pending_results.remove(&task).into_iter().flat_map(|result| result.files)
-        {
-            match (file.content.blob(), restore_from) {
-                (Some(blob), Some(path)) => store.add_copy(blob, &path)?,
-                (Some(blob), None) if file.content.is_symlink() => {
-                    drop(store.add(blob, &state.root.join(path_from_bytes(&file.path)))?);
+        for ReusedFile { file, attributes, state } in &reuse.result.files {
+            match (file.content.blob(), state) {
+                (Some(blob), OutputState::RestorableFrom(path)) => store.add_copy(blob, path)?,
+                (Some(blob), _) if file.content.is_symlink() => {
+                    store.add(blob, &results.index.root.join(path_from_bytes(&file.path)))?;
                 }
                 _ => {}
             }
-            if let Some(kind) = attributes.map(OutputNoteKind::Attributes) {
+            let absence = (*state == OutputState::Absent).then_some(OutputNoteKind::Absent);
+            for kind in attributes.map(OutputNoteKind::Attributes).into_iter().chain(absence) {
                 versions.add_note(&OutputNote { task, path: file.path.clone(), kind });
             }
-            versions.add_files(task, &[file]);
+            versions.add_files(task, std::slice::from_ref(file));
         }
         Ok(())
     }
 
-    /// Removes and returns the result of a reused task.
-    pub fn take_pending_result(&self, task: TaskId) -> Option<ReusedResult> {
-        lock(self.0.as_ref()?).pending_results.remove(&task)
+    /// Stores the plan's decision for a task that goes through the scheduler: its result, or `None` if it runs.
+    pub fn set_planned(&self, task: TaskId, reuse: Option<Reuse>) {
+        let mut state = lock(&self.state);
+        if let Some(reuse) = &reuse {
+            state.claims.claim(reuse.id);
+        }
+        state.planned.insert(task, reuse.map(Box::new));
     }
 
-    /// Returns the number of reused tasks.
-    pub fn reused_count(&self) -> u64 {
-        self.0.as_ref().map_or(0, |state| lock(state).ran_at_ms.len() as u64)
+    /// Removes and returns the result that the plan has chosen for a task.
+    pub fn take_planned(&self, task: TaskId) -> Option<Reuse> {
+        lock(&self.state).planned.get_mut(&task)?.take().map(|reuse| *reuse)
+    }
+
+    /// Returns `true` if the batch has `--reuse`, and the plan has left a task open.
+    pub fn is_undecided(&self, task: TaskId) -> bool {
+        self.is_enabled() && !lock(&self.state).planned.contains_key(&task)
+    }
+
+    /// Returns `true` if the plan has chosen results that the scheduler has not reached yet.
+    pub fn has_planned_results(&self) -> bool {
+        lock(&self.state).planned.values().any(Option::is_some)
+    }
+
+    /// Returns `true` the first time for each job.
+    pub fn mark_explained(&self, job: JobId) -> bool {
+        lock(&self.state).explained_jobs.insert(job)
+    }
+
+    /// Reuses a result, which must then be committed. Returns the entries for the journal.
+    pub fn accept(&self, task: TaskId, Reuse { result, id, signature, named_files }: Reuse) -> Vec<JournalEntry> {
+        let results = self.results.as_ref().expect("a result comes from a record");
+        let origin = Box::new(results.index.result(id).origin.clone());
+        let mut state = lock(&self.state);
+        state.claims.claim(id);
+        state.ran_at_ms.insert(task, origin.ran_at_ms);
+        state.uncommitted_results.insert(task, result);
+        let mut entries = vec![state.signed_entry(task, signature), JournalEntry::TaskReused { task, origin }];
+        if !named_files.parts.is_empty() || !named_files.has_all_files {
+            entries.push(JournalEntry::NamedFilesChecked { task, check: NamedFilesCheck::Unchanged(named_files) });
+        }
+        entries
+    }
+
+    /// Returns the journal's entry for a task that runs.
+    pub fn decline(&self, task: TaskId, signature: &TaskSignature) -> JournalEntry {
+        let signature = signature.to_stored();
+        let mut state = lock(&self.state);
+        state.ran_at_ms.remove(&task);
+        state.signed_entry(task, signature)
+    }
+
+    /// Removes and returns the result of a reused task.
+    pub fn take_uncommitted_result(&self, task: TaskId) -> Option<ReusedResult> {
+        lock(&self.state).uncommitted_results.remove(&task)
+    }
+
+    pub fn is_reused(&self, task: TaskId) -> bool {
+        lock(&self.state).ran_at_ms.contains_key(&task)
+    }
+
+    /// Returns the number of reused tasks in each job that has any.
+    pub fn reused_counts(&self) -> BTreeMap<JobId, u64> {
+        let mut counts = BTreeMap::new();
+        for task in lock(&self.state).ran_at_ms.keys() {
+            *counts.entry(task.job).or_default() += 1;
+        }
+        counts
+    }
+}
+
+impl RerunReason {
+    /// Returns `true` if the reason may be only that the Python environment has not been installed yet.
+    pub fn may_be_python_environment(&self) -> bool {
+        matches!(self, Self::Changed(SignaturePart::PythonEnvironment, _) | Self::LegacyMismatch)
+    }
+}
+
+impl EarlierResults {
+    fn check_outputs(
+        &self,
+        id: ResultId,
+        hasher: &InputHasher,
+        may_be_absent: bool,
+    ) -> Result<ReusedResult, RerunReason> {
+        let Self { index, store_dir } = self;
+        let checker = OutputChecker { record: &index.record, root: &index.root, store_dir, hasher: &hasher.for_task() };
+        checker.check(index.result(id), may_be_absent)
     }
 }
 
@@ -188,13 +306,11 @@ impl ReuseState {
     fn check_predecessors(
         &mut self,
         task: TaskId,
-        signature: &TaskSignature,
+        producers: &BTreeSet<JobId>,
         ran_at_ms: u64,
         order: &TaskOrder,
     ) -> Result<(), RerunReason> {
-        for (dependency_index, job) in
-            order.upstream_jobs(task.job).filter(|(_, job)| !signature.producers.contains(job))
-        {
+        for (dependency_index, job) in order.upstream_jobs(task.job).filter(|(_, job)| !producers.contains(job)) {
             let (key, partners) = order.partners(task, dependency_index);
             let times = order.list(&partners).map(|partner| self.ran_at_ms.get(&partner).copied().unwrap_or(u64::MAX));
             if *self.partners_ran_at_ms.entry(key).or_insert_with(|| times.max().unwrap_or(0)) > ran_at_ms {
@@ -204,88 +320,19 @@ impl ReuseState {
         Ok(())
     }
 
-    /// Returns how a task differs from the latest one with its key.
-    fn compare(&self, job_name: &str, fingerprint: TaskFingerprint) -> Option<RerunReason> {
-        Some(match self.earlier.fingerprints.get(&(job_name.to_owned(), fingerprint.key)) {
-            None => RerunReason::NoResult,
-            Some((earlier, _)) if earlier.command != fingerprint.command => RerunReason::Command,
-            Some((earlier, _)) if earlier.environment != fingerprint.environment => RerunReason::Environment,
-            Some((_, false)) => RerunReason::Unsuccessful,
-            Some((earlier, _)) if earlier.files != fingerprint.files => RerunReason::Files,
-            Some(_) => return None,
-        })
-    }
-
-    /// Fails unless all files of an earlier result are still available.
-    fn prepare_result(&self, result: &ReusedResult) -> Result<ReusedResult, RerunReason> {
-        let prepare =
-            |file: &ReusedFile| self.prepare_output(file).ok_or_else(|| RerunReason::Output(file.file.path.clone()));
-        let files = result.files.iter().map(prepare).collect::<Result<_, _>>()?;
-        Ok(ReusedResult { files, caveats: result.caveats.clone(), ran_at_ms: result.ran_at_ms })
-    }
-
-    /// Prepares an earlier output for being committed again. Returns `None` if it is neither intact nor restorable.
-    fn prepare_output(&self, reused_file: &ReusedFile) -> Option<ReusedFile> {
-        let path = self.root.join(path_from_bytes(&reused_file.file.path));
-        let is_intact = match reused_file.file.content {
-            CommittedContent::File(blob) | CommittedContent::UnchangedInput(blob) => {
-                return self.prepare_regular_file_output(reused_file, blob, path);
-            }
-            CommittedContent::Symlink(blob) | CommittedContent::UnchangedSymlink(blob) => {
-                content_at(&path).is_ok_and(|current_content| current_content == CommittedContent::Symlink(blob))
-            }
-            CommittedContent::LegacySymlink => path.is_symlink(),
-            CommittedContent::Directory | CommittedContent::UnchangedDirectory => {
-                path.is_dir() || parent_dir(&path) == path
-            }
-            CommittedContent::Deleted => true,
-        };
-        is_intact.then(|| reused_file.clone())
-    }
-
-    /// Like [`Self::prepare_output`], for the regular file at `path`. The earlier task wrote the content
-    /// `expected_blob`.
-    fn prepare_regular_file_output(
-        &self,
-        ReusedFile { file, attributes, .. }: &ReusedFile,
-        expected_blob: BlobId,
-        path: PathBuf,
-    ) -> Option<ReusedFile> {
-        let current_blob = hash_file(&path).ok()?;
-        let current_attributes = listing::file_attributes(&path.metadata().ok()?);
-        let attributes_set_by_tasks = self.earlier.attributes_by_path.get(&file.path).map_or(&[][..], Vec::as_slice);
-        let mut attributes = attributes.filter(|_| !path.is_symlink()).unwrap_or(current_attributes);
-        // Do not restore permissions that the umask forbids, unless the file already has them.
-        attributes.mode &= !*UMASK | current_attributes.mode;
-        // Preserve a `chmod` or `touch` by the user. A mode or modification time is the user's if no task has set it.
-        if attributes_set_by_tasks.iter().all(|task_attributes| task_attributes.mode != current_attributes.mode) {
-            attributes.mode = current_attributes.mode;
-        }
-        if current_blob == expected_blob
-            && attributes_set_by_tasks
-                .iter()
-                .all(|task_attributes| task_attributes.mtime_ns != current_attributes.mtime_ns)
-        {
-            attributes.mtime_ns = current_attributes.mtime_ns;
-        }
-        let was_written_by_earlier_batch = || {
-            self.earlier
-                .outputs_by_batch_dir
-                .iter()
-                .any(|(_, outputs)| outputs.contains(&(file.path.clone(), Some(current_blob))))
-        };
-        let restore_from = if current_blob == expected_blob {
-            (attributes != current_attributes).then_some(path)
-        } else if was_written_by_earlier_batch() && !path.is_symlink() {
-            let mut stored_paths = self
-                .earlier
-                .outputs_by_batch_dir
-                .iter()
-                .map(|(batch_dir, _)| VersionStore::new(batch_dir).path(expected_blob));
-            Some(stored_paths.find(|stored_path| hash_file(stored_path).is_ok_and(|hash| hash == expected_blob))?)
+    fn signed_entry(&mut self, task: TaskId, mut signature: StoredSignature) -> JournalEntry {
+        let size_bytes = signature::listed_file_bytes(&signature.parts);
+        if self.signed_file_bytes + size_bytes > MAX_SIGNED_FILE_BYTES {
+            signature::omit_files(&mut signature.parts);
         } else {
-            return None;
-        };
-        Some(ReusedFile { file: file.clone(), attributes: Some(attributes), restore_from })
+            self.signed_file_bytes += size_bytes;
+        }
+        JournalEntry::TaskSigned { task, signature: Box::new(signature) }
     }
+}
+
+/// Hashes all that determines the rows of `array`, given the outputs of the jobs that it reads.
+fn rows_source_hash<'a>(array: &DeferredArray, files: impl Iterator<Item = (&'a [u8], CommittedContent)>) -> BlobId {
+    let files: BTreeSet<(&[u8], BlobId)> = files.filter_map(|(path, content)| Some((path, content.blob()?))).collect();
+    BlobId::of(codec::encode_large(&(&array.definition, files)).unwrap_or_default())
 }

@@ -65,6 +65,7 @@ pub struct TaskOrder {
     jobs: Vec<JobNode>,
     /// The jobs whose output files may be consumed: those that a job with inputs depends on, directly or transitively.
     jobs_with_consumers: BTreeSet<JobId>,
+    temporary_jobs: BTreeSet<JobId>,
     /// The rows of a more distant job that the partners with a key lead to.
     reachable_rows: RefCell<HashMap<(PartnerKey, JobId), RowSet>>,
 }
@@ -78,6 +79,7 @@ impl TaskOrder {
             for (dependency_index, dependency) in job.dependencies.iter().enumerate() {
                 order.jobs[dependency.job.0 as usize].dependents.push(Edge { job: id, dependency_index });
             }
+            order.temporary_jobs.extend(job.temporary_for.as_ref().map(|_| id));
             order.jobs.push(JobNode {
                 name: job.name.clone(),
                 dependencies: job.dependencies.clone(),
@@ -134,6 +136,18 @@ impl TaskOrder {
     /// Returns `true` if downstream tasks may receive the output files of `job`.
     pub fn has_file_consumers(&self, job: JobId) -> bool {
         self.jobs_with_consumers.contains(&job) && !self.node(job).is_service
+    }
+
+    pub fn is_service(&self, job: JobId) -> bool {
+        self.node(job).is_service
+    }
+
+    pub fn has_temporary_jobs(&self) -> bool {
+        !self.temporary_jobs.is_empty()
+    }
+
+    pub fn is_temporary(&self, job: JobId) -> bool {
+        self.temporary_jobs.contains(&job)
     }
 
     fn node(&self, job: JobId) -> &JobNode {

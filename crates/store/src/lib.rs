@@ -116,6 +116,7 @@ use titan_config::cluster::StateOptions;
 use titan_config::suggest::closest_match;
 use titan_config::text::printable;
 use titan_fs::{create_private_dir_all, write_private_file};
+use titan_manager::journal::BatchKey;
 use titan_proto::id::BatchId;
 use titan_spec::batch::BatchFileInfo;
 use titan_system::{RealSystem, System};
@@ -134,6 +135,8 @@ const STORE_LOCK_FILE: &str = ".lock";
 pub struct BatchStore {
     dir: PathBuf,
     system: Arc<dyn System>,
+    /// Called before an expired batch is removed.
+    before_removal: fn(&StoredBatch),
 }
 
 /// A batch in the store. Unlike [`BatchDir`], this does not hold the batch's lock.
@@ -172,13 +175,32 @@ impl BatchStore {
     }
 
     pub fn new(dir: &Path) -> Self {
-        Self { dir: dir.to_owned(), system: Arc::new(RealSystem) }
+        Self { dir: dir.to_owned(), system: Arc::new(RealSystem), before_removal: |_| () }
     }
 
     /// Replaces the [`System`] implementation for all batches that this store opens.
     #[must_use]
     pub fn with_system(self, system: Arc<dyn System>) -> Self {
         Self { system, ..self }
+    }
+
+    /// Sets the function that saves what must outlive a batch, before the batch is pruned.
+    #[must_use]
+    pub fn with_removal_hook(self, before_removal: fn(&StoredBatch)) -> Self {
+        Self { before_removal, ..self }
+    }
+
+    pub fn dir(&self) -> &Path {
+        &self.dir
+    }
+
+    /// Returns the directory for the records of batch files, which outlive the batches.
+    pub fn records_dir(&self) -> PathBuf {
+        if Self::locate(None).is_ok_and(|default| default.dir == self.dir) {
+            self.dir.with_file_name("records")
+        } else {
+            self.dir.join(".records")
+        }
     }
 
     /// Creates a new batch. Also prunes expired batches and the temporary files of killed processes.
@@ -333,6 +355,13 @@ impl StoredBatch {
     fn read(id: BatchId, path: PathBuf) -> Option<Self> {
         let (created_at, header) = BatchHeader::read(&path)?;
         Some(Self { id, path, created_at, header })
+    }
+
+    pub fn key(&self) -> BatchKey {
+        BatchKey {
+            started_at_ms: self.header.as_ref().map_or(0, |header| header.started_at_ms),
+            id: self.id.to_string(),
+        }
     }
 
     /// Returns `true` if `text` is the batch's whole ID or its name.

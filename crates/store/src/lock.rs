@@ -18,7 +18,7 @@ const HANDOVER_LOCK_FILE: &str = "handover";
 const ACQUIRE_TIMEOUT: Duration = Duration::from_secs(10);
 const RETRY_INTERVAL: Duration = Duration::from_millis(10);
 
-pub(super) fn open_lock_file(path: &Path) -> io::Result<File> {
+pub fn open_lock_file(path: &Path) -> io::Result<File> {
     let result = OpenOptions::new().read(true).write(true).create(true).truncate(false).mode(0o600).open(path);
     result.map_err(|error| error_with_path(path, &error))
 }

@@ -44,8 +44,8 @@ struct JobNaming {
     name: String,
     /// Number of consecutive tasks that compute one element of the job's array.
     group_size: u32,
-    /// Number of elements before the job's first one. Only `--only JOB:N` skips any.
-    skipped_count: u32,
+    /// The positions of the job's elements, if `--only JOB:N` has selected some.
+    selected_positions: Vec<u32>,
     /// Whether the job has exactly one element by definition, so that its name needs no number.
     is_singular: bool,
     /// The host of a job of `--each-host`.
@@ -89,7 +89,7 @@ impl TaskNaming {
     /// Returns the id of the array element that a task belongs to, as `titan batch --only` takes it.
     pub fn group_id(&self, task: TaskId) -> DisplayId<'_> {
         let job = self.jobs.get(task.job.0 as usize);
-        let position = job.map_or(task.index, |job| job.skipped_count + task.index / job.group_size);
+        let position = job.map_or(task.index, |job| job.position(task.index / job.group_size));
         let (job_name, position) = match (self.scheme, job) {
             (IdScheme::HostNumber, _) => (None, Some(task.job.0)),
             (IdScheme::JobName, Some(job)) => (Some(job.name.as_str()), (!job.is_singular).then_some(position)),
@@ -132,7 +132,7 @@ impl TaskNaming {
         match element.map_or(Some(0..count), |element| naming.indexes_of(element)).filter(|range| range.start < count) {
             Some(range) => Ok((range.start..range.end.min(count)).map(|index| TaskId { job, index }).collect()),
             None => {
-                let first_number = u64::from(naming.skipped_count) + 1;
+                let first_number = u64::from(naming.position(0)) + 1;
                 let tasks = pluralize(u64::from(count / naming.group_size), "task");
                 let parts = if naming.group_size > 1 {
                     format!(", with {} parts each", naming.group_size)
@@ -206,7 +206,7 @@ impl JobNaming {
         let naming = Self { name: name.clone(), group_size: (*group_size).max(1), ..Self::default() };
         match definition.map(|job| (&job.values, job.service.is_some())) {
             Some((JobValues::Array(array), is_service)) => Self {
-                skipped_count: array.selected_position.unwrap_or(0),
+                selected_positions: array.selected_positions.clone(),
                 is_singular: array.axes.is_empty() || (is_service && array.total_count() == 1),
                 ..naming
             },
@@ -215,12 +215,19 @@ impl JobNaming {
         }
     }
 
+    fn position(&self, row: u32) -> u32 {
+        self.selected_positions.get(row as usize).copied().unwrap_or(row)
+    }
+
     /// Returns the indexes of the tasks that an element's text selects, whether or not they exist.
     fn indexes_of(&self, element: &str) -> Option<Range<u32>> {
         let (number, part) = parse_element(element)?;
         // Labels count from the job's first task even if elements were skipped, so 1 always selects that task.
-        let position = if number == 1 { 0 } else { number.checked_sub(self.skipped_count)?.checked_sub(1)? };
-        let start = position.checked_mul(self.group_size)?;
+        let row = match number.checked_sub(1)? {
+            position if position == 0 || self.selected_positions.is_empty() => position,
+            position => self.selected_positions.binary_search(&position).ok()? as u32,
+        };
+        let start = row.checked_mul(self.group_size)?;
         match part {
             None => Some(start..start.saturating_add(self.group_size)),
             Some(part) if (1..=self.group_size).contains(&part) => start.checked_add(part).map(|end| end - 1..end),
@@ -329,7 +336,11 @@ mod tests {
 
     fn array(count: u64, selected_position: Option<u32>) -> JobValues {
         let axes = vec![AxisValues::Range { first: 1, step: 1, count }];
-        JobValues::Array(TaskArray { axes, is_linked: false, selected_position })
+        JobValues::Array(TaskArray {
+            axes,
+            is_linked: false,
+            selected_positions: selected_position.into_iter().collect(),
+        })
     }
 
     fn file_kind() -> BatchKind {

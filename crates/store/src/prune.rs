@@ -14,12 +14,12 @@ use titan_config::cluster::StateOptions;
 use titan_fs::temp_files::remove_stale_temp_files;
 use titan_proto::id::BatchId;
 
-use super::BatchStore;
 use super::detached::DetachRecord;
 use super::end_marker::{BatchLifecycle, EndMarker};
 use super::lock::{handover_holder, lock_if_abandoned};
 use super::progress::BatchProgress;
 use super::removal::{DAY, RemovalRule, age_since, last_modified, retention};
+use super::{BatchStore, StoredBatch};
 
 /// Maximum number of completed batches to retain, apart from spared ones.
 const MAX_COMPLETED_BATCHES: usize = 100;
@@ -39,8 +39,11 @@ pub(super) fn prune_batches(store: &BatchStore, options: StateOptions) {
     let mut newly_spared = Vec::new();
     for (id, state) in sweep(store, &spared_ids.iter().copied().collect(), options) {
         match RemovalRule::Unprotected(options).check(&store.dir.join(id.as_str())) {
-            // The next pass tries again.
-            Ok(batch) => drop(batch.remove()),
+            // After an error, the next pass tries again.
+            Ok(batch) => {
+                announce_removal(store, &id);
+                let _ = batch.remove();
+            }
             Err(_) if state == BatchLifecycle::Completed => newly_spared.push(id),
             Err(_) => {}
         }
@@ -49,6 +52,12 @@ pub(super) fn prune_batches(store: &BatchStore, options: StateOptions) {
         spared_ids.extend(newly_spared.iter().map(BatchId::as_str));
         // Without the update, the next pass examines more batches.
         let _ = titan_fs::replace_file(&store.dir.join(SPARED_FILE), spared_ids.join("\n").as_bytes());
+    }
+}
+
+fn announce_removal(store: &BatchStore, id: &BatchId) {
+    if let Some(batch) = StoredBatch::read(id.clone(), store.dir.join(id.as_str())) {
+        (store.before_removal)(&batch);
     }
 }
 
@@ -83,8 +92,11 @@ fn sweep(store: &BatchStore, skipped_ids: &HashSet<&str>, options: StateOptions)
         let modified_at = last_modified(&path);
         let age = age_since(modified_at);
         match EndMarker::read(&path).map(|marker| marker.state) {
-            // The next pass tries again.
-            None if has_unfinished_batch_expired(&path, age) => drop(fs::remove_dir_all(&path)),
+            // After an error, the next pass tries again.
+            None if has_unfinished_batch_expired(&path, age) => {
+                announce_removal(store, &id);
+                let _ = fs::remove_dir_all(&path);
+            }
             Some(state) if age >= retention(state, options) => due_batches.push((id, state)),
             Some(BatchLifecycle::Completed) => completed_batches.push((Reverse(modified_at), id)),
             _ => {}

@@ -79,6 +79,7 @@ pub(super) fn run(args: &FetchArgs) -> Result<u8, CliError> {
             reason = signals.next() => Err(CliError::silent(exit::for_shutdown(reason))),
         }
     })?;
+    handle.record_exports(&Vec::from_iter(outcome.fetched_attempts.iter().map(|attempt| attempt.directory.clone())));
     if args.json {
         print_outcome_json(&outcome, &history.naming)
     } else {

@@ -53,13 +53,16 @@ pub(super) fn run(args: &ReportArgs) -> Result<u8, CliError> {
         reader.load_outputs(titan_report::failure_outputs).await?;
         Ok::<_, CliError>(reader.report_source().render_page(PageKind::File))
     })?;
-    let batch = handle.stored;
+    let batch = &handle.stored;
     if args.output.as_ref().is_some_and(|output| output.as_os_str() == "-") {
         return stdio::print(html);
     }
     let path = args.output.clone().unwrap_or_else(|| PathBuf::from(format!("titan-{}.html", batch.id)));
     // No write timeout is needed, because the user can interrupt the command.
-    titan_report::write_html(&batch, &html, &path, Duration::MAX)?;
+    titan_report::write_html(batch, &html, &path, Duration::MAX)?;
+    if path.is_file() {
+        handle.record_exports(std::slice::from_ref(&path));
+    }
     stdio::print_stderr(&format!("titan: {}", printable(&path.to_string_lossy())));
     Ok(exit::SUCCESS)
 }

@@ -96,6 +96,7 @@ pub(super) fn format_notification(notification: &Notification, tally: &BatchTall
         | Notification::StrayProcesses { .. }
         | Notification::CheckpointSaved { .. }
         | Notification::HostWarning { .. }
+        | Notification::RerunExplained { .. }
         | Notification::ProtocolMessage { .. } => None,
     }
 }

@@ -5,7 +5,6 @@ use std::fmt::Display;
 use std::os::unix::ffi::OsStrExt;
 use std::path::PathBuf;
 
-use titan_config::Error;
 use titan_config::cluster::Cluster;
 use titan_engine::run::EngineOptions;
 use titan_lifecycle::batch_file::{self, BatchFileRequest};
@@ -73,11 +72,8 @@ impl BatchFile {
     /// to get the results.
     ///
     /// # Errors
-    /// Fails like [`BatchFile::start`], and also if [`BatchFile::reuse`] is set or no remote host can be reached.
+    /// Fails like [`BatchFile::start`], and also if no remote host can be reached.
     pub fn detach(self, cluster: &Cluster) -> Result<Batch, BatchError> {
-        if self.reuse_results {
-            return Err(Error::usage("reuse is not supported when remote hosts manage a detached batch").into());
-        }
         Batch::start_detached(self.create_runner(cluster)?)
     }
 
@@ -87,8 +83,8 @@ impl BatchFile {
         let request = BatchFileRequest {
             path: &self.path,
             display_path: &self.path,
-            // Run all jobs of the file, rather than only one.
-            only: None,
+            // Run all jobs of the file.
+            selection: None,
             context: BatchFileContext { variables: self.variables, ..BatchFileContext::for_cluster(cluster) },
             env: self.env,
         };

@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque, btree_map};
 use std::convert::Infallible;
 use std::io;
+use std::pin::Pin;
 use std::time::Duration;
 
 use fs_err as fs;
@@ -16,9 +17,10 @@ use titan_engine::driver::{BatchDisposition, BatchObserver, RunReport};
 use titan_engine::run::PreparedBatch;
 use titan_engine::sinks::ResultReporter;
 use titan_fs::sync;
-use titan_manager::ManagerRecord;
 use titan_manager::journal::{JournalEntry, RecoveredState};
-use titan_proto::id::AttemptId;
+use titan_manager::{AcceptedResult, ManagerRecord};
+use titan_proto::id::{AttemptId, JobId};
+use titan_proto::message::ResultSummary;
 use titan_store::detached::DetachRecord;
 use titan_store::shutdown::ShutdownReceiver;
 use titan_store::spool::Spool;
@@ -29,9 +31,10 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::BatchClient;
 use super::replicas::{FollowEvent, ReplicaGroup, ReplicaGroupError};
+use super::snapshot::query_error;
 use crate::protocol::FollowStart;
 use crate::record::{RecordHeader, finished_attempt, referenced_result};
-use crate::selection::{LogSelection, ResultPart};
+use crate::selection::{FileLists, LogSelection, ResultPart};
 
 /// Capacity of the channel between the connection and the spool writer.
 pub(super) const MAX_QUEUED_EVENTS: usize = 32;
@@ -47,7 +50,7 @@ impl BatchClient {
     pub async fn download(
         &self,
         detach_record: &DetachRecord,
-        prepared_batch: PreparedBatch<'_>,
+        mut prepared_batch: PreparedBatch<'_>,
         observer: &mut dyn BatchObserver,
         reporter: Box<dyn ResultReporter>,
         shutdown: &mut ShutdownReceiver,
@@ -63,6 +66,14 @@ impl BatchClient {
         let mut assembler = ResultAssembler::new(&spool, prepared_batch.recovered());
         assembler.stored_result_bytes = spool.take_over_large_partial_results();
         assembler.has_live_output = prepared_batch.batch().output.mode.is_live();
+        // A recovery has no second chance to download them.
+        if !self.is_recovering {
+            let jobs = prepared_batch.skip_temporary_outputs();
+            assembler.selection.results_by_job = jobs.iter().map(|job| (*job, ResultPart::Output)).collect();
+            assembler.describes_stored_part = true;
+        }
+        let fetch_results =
+            |jobs, spool| Box::pin(download_results(&*replicas, jobs, spool)) as Pin<Box<dyn Future<Output = _>>>;
         // The capacity is 1 because the results of each queued event, which may be large, take up space in the spool.
         let (sender, receiver) = mpsc::channel(1);
         let has_checkpoints = prepared_batch.batch().has_checkpoints();
@@ -73,7 +84,7 @@ impl BatchClient {
             std::future::pending().await
         };
         let report = tokio::select! {
-            report = prepared_batch.download(observer, reporter, receiver, shutdown) => report?,
+            report = prepared_batch.download(observer, reporter, receiver, &fetch_results, shutdown) => report?,
             never = fetch => never,
         };
         let is_finished = report.completion.is_some() && report.shutdown_reason.is_none();
@@ -193,6 +204,32 @@ impl BatchClient {
     }
 }
 
+/// Reads the log of a finished batch again, and stores the accepted results of `jobs` in `spool`.
+async fn download_results(replicas: &dyn ReplicaGroup, jobs: BTreeSet<JobId>, spool: Spool) -> Result<(), Error> {
+    let mut assembler = ResultAssembler::new(&spool, &RecoveredState::default());
+    assembler.selection = LogSelection::new(ResultPart::Nothing, FileLists::Omitted);
+    assembler.selection.results_by_job = jobs.iter().map(|job| (*job, ResultPart::Whole)).collect();
+    assembler
+        .read_to_end(replicas, &mut |assembler, header, body| {
+            for entry in assembler.add_record(header, body)?.into_iter().flat_map(|(entries, _)| entries) {
+                if let JournalEntry::Manager { record: ManagerRecord::ResultAccepted(result), .. } = entry
+                    && jobs.contains(&result.task.job)
+                {
+                    spool.remove(result.task);
+                    spool.assign(result.attempt, result.task)?;
+                }
+            }
+            Ok(())
+        })
+        .await
+        .map_err(|error| {
+            let problem =
+                format!("cannot download the temporary outputs that unfinished tasks need: {}", error.problem);
+            Error { problem, ..error }.with_hint("attach again")
+        })?;
+    Ok(())
+}
+
 /// Assembles results from log records, and tracks the position from which a later download must resume.
 pub(super) struct ResultAssembler {
     writer: SpoolWriter,
@@ -212,6 +249,8 @@ pub(super) struct ResultAssembler {
     /// The length of each partial result that an interrupted download has left, until its attempt finishes.
     stored_result_bytes: BTreeMap<AttemptId, u64>,
     spool: Spool,
+    /// Whether the entries get the length and checksum of what is stored, if that is only a part of their result.
+    describes_stored_part: bool,
     /// What is read of the log. By default, that is everything.
     pub(super) selection: LogSelection,
     /// The log position of the next record.
@@ -237,6 +276,7 @@ impl ResultAssembler {
             has_live_output: false,
             stored_result_bytes: BTreeMap::new(),
             spool: spool.clone(),
+            describes_stored_part: false,
             selection: LogSelection::EVERYTHING,
             next_position,
         }
@@ -285,6 +325,53 @@ impl ResultAssembler {
         Ok(())
     }
 
+    fn describe_stored_part(&self, entry: &mut JournalEntry) {
+        let Some((task, attempt)) = referenced_result(entry) else { return };
+        if self.selection.part_of(task.job) != ResultPart::Whole
+            && let JournalEntry::Manager { record, .. } = entry
+            && let ManagerRecord::ResultAccepted(AcceptedResult { summary, .. })
+            | ManagerRecord::TaskFinished { summary: Some(summary), .. } = record
+        {
+            *summary = ResultSummary { run_time_us: summary.run_time_us, ..self.writer.received_summary(attempt) };
+        }
+    }
+
+    /// Passes the records that have been committed so far to `on_record`, which must add them. Returns `true` if a
+    /// daemon has left out a part of a result.
+    pub(super) async fn read_to_end(
+        &mut self,
+        replicas: &dyn ReplicaGroup,
+        on_record: &mut dyn FnMut(&mut Self, RecordHeader, &[u8]) -> io::Result<()>,
+    ) -> Result<bool, Error> {
+        let mut has_skipped_results = false;
+        loop {
+            let (sender, mut events) = mpsc::channel(MAX_QUEUED_EVENTS);
+            let follow_log = replicas.follow(self.follow_start(), self.selection.clone(), sender);
+            let store_records = async {
+                while let Some(event) = events.recv().await {
+                    match event {
+                        FollowEvent::Record(header, body) => on_record(self, header, &body)?,
+                        FollowEvent::Skipped(count) => {
+                            self.skip_records(count);
+                            has_skipped_results = true;
+                        }
+                        FollowEvent::UpToDate => return Ok(true),
+                        FollowEvent::NoQuorum { .. } | FollowEvent::Notification(_) | FollowEvent::Status(_) => {}
+                    }
+                }
+                Ok::<_, Error>(false)
+            };
+            // The stream drops its sender when it fails, so its error must be seen first.
+            tokio::select! {
+                biased;
+                Err(error) = follow_log => return Err(query_error(&error)),
+                is_up_to_date = store_records => if is_up_to_date? { break },
+            }
+        }
+        self.flush();
+        Ok(has_skipped_results)
+    }
+
     /// Writes the partial results to the spool, where other code can read them.
     pub(super) fn flush(&mut self) {
         self.writer.flush();
@@ -327,7 +414,10 @@ impl ResultAssembler {
                 return Ok(None);
             }
         };
-        for entry in &entries {
+        for entry in &mut entries {
+            if self.describes_stored_part {
+                self.describe_stored_part(entry);
+            }
             self.finish_result(entry, position >= self.first_unapplied_position)?;
         }
         self.failed_attempts.iter_mut().for_each(|(_, remaining_records)| *remaining_records -= 1);

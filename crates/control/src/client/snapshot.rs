@@ -22,11 +22,10 @@ use titan_store::journal::{self, BatchJournal};
 use titan_store::spool::{Spool, batch_spool};
 use titan_store::view::BatchView;
 use titan_system::{RealSystem, System};
-use tokio::sync::mpsc;
 
 use super::BatchClient;
-use super::download::{MAX_QUEUED_EVENTS, ResultAssembler};
-use super::replicas::{FollowEvent, ReplicaGroup, ReplicaGroupError};
+use super::download::ResultAssembler;
+use super::replicas::{ReplicaGroup, ReplicaGroupError};
 use crate::record::{RecordHeader, referenced_result};
 use crate::selection::LogSelection;
 use results::LoadedResults;
@@ -60,16 +59,21 @@ pub struct SnapshotUpdater {
 /// Copies the records of the replicated log that the local journal is missing into a snapshot.
 struct LogCopy {
     dir: PathBuf,
+    assembler: ResultAssembler,
+    entries: EntryCopy,
+    /// Whether a daemon has left out a part of a result.
+    has_skipped_results: bool,
+}
+
+/// Appends entries to the journal of a snapshot, and assigns their results to the tasks.
+struct EntryCopy {
     spool: Spool,
     journal: BatchJournal,
     overlap: JournalOverlap,
-    assembler: ResultAssembler,
     /// The position of the first record whose entries a download has not applied.
     first_unapplied_position: u64,
     /// The last attempt of each failed task, whose result a retry would replace.
     failed_attempts: BTreeMap<TaskId, AttemptId>,
-    /// Whether a daemon has left out a part of a result.
-    has_skipped_results: bool,
 }
 
 impl BatchClient {
@@ -155,49 +159,26 @@ impl LogCopy {
         let first_unapplied_position = recovered.download_positions.1;
         Ok(Some(Self {
             dir: snapshot_dir.to_owned(),
-            spool,
-            journal,
-            overlap,
             assembler,
-            first_unapplied_position,
-            failed_attempts: BTreeMap::new(),
+            entries: EntryCopy { spool, journal, overlap, first_unapplied_position, failed_attempts: BTreeMap::new() },
             has_skipped_results: false,
         }))
     }
 
     /// Copies the records that have been committed since the last call.
     async fn catch_up(&mut self, replicas: &dyn ReplicaGroup) -> Result<(), Error> {
-        loop {
-            let (sender, mut events) = mpsc::channel(MAX_QUEUED_EVENTS);
-            let follow_log = replicas.follow(self.assembler.follow_start(), self.assembler.selection.clone(), sender);
-            let store_records = async {
-                while let Some(event) = events.recv().await {
-                    match event {
-                        FollowEvent::Record(header, body) => self.add_record(header, &body)?,
-                        FollowEvent::Skipped(count) => {
-                            self.assembler.skip_records(count);
-                            self.has_skipped_results = true;
-                        }
-                        FollowEvent::UpToDate => return Ok(true),
-                        FollowEvent::NoQuorum { .. } | FollowEvent::Notification(_) | FollowEvent::Status(_) => {}
-                    }
-                }
-                Ok::<_, Error>(false)
-            };
-            // The stream drops its sender when it fails, so its error must be seen first.
-            tokio::select! {
-                biased;
-                Err(error) = follow_log => return Err(query_error(&error)),
-                is_up_to_date = store_records => if is_up_to_date? { break },
-            }
-        }
-        self.assembler.flush();
-        Ok(self.journal.sync()?)
+        let Self { assembler, entries, .. } = self;
+        self.has_skipped_results |= assembler
+            .read_to_end(replicas, &mut |assembler, header, body| entries.add_record(assembler, header, body))
+            .await?;
+        Ok(self.entries.journal.sync()?)
     }
+}
 
-    fn add_record(&mut self, header: RecordHeader, body: &[u8]) -> io::Result<()> {
-        let Some((entries, _)) = self.assembler.add_record(header, body)? else { return Ok(()) };
-        let is_after_cursor = self.assembler.next_position > self.first_unapplied_position;
+impl EntryCopy {
+    fn add_record(&mut self, assembler: &mut ResultAssembler, header: RecordHeader, body: &[u8]) -> io::Result<()> {
+        let Some((entries, _)) = assembler.add_record(header, body)? else { return Ok(()) };
+        let is_after_cursor = assembler.next_position > self.first_unapplied_position;
         // Skip results before the cursor: this machine already has them, and they may have been downloaded again only
         // in part.
         for entry in entries.iter().filter(|_| is_after_cursor) {
@@ -217,7 +198,7 @@ impl LogCopy {
     }
 }
 
-fn query_error(error: &ReplicaGroupError) -> Error {
+pub(super) fn query_error(error: &ReplicaGroupError) -> Error {
     Error::hosts(format!("cannot query the batch's manager replicas: {error}"))
 }
 

@@ -5,17 +5,19 @@
 
 use std::time::Duration;
 
-use titan_manager::journal::{JournalEntry, TimelineEvent};
+use titan_manager::journal::TimelineEvent;
 use titan_manager::{ManagerEffect, ManagerEvent, ManagerRecord, ManagerReport, TaskLifecycle, TaskOutcome, WorkerId};
 use titan_project::files::check::OutputCheck;
-use titan_project::reuse::TaskSignature;
+use titan_project::reuse::{RerunReason, TaskSignature};
 use titan_proto::id::{AttemptId, TaskId};
 use titan_proto::message::{AttemptOutcome, ResultSummary, TaskPayload, ToAgent, ToManager};
 use tokio::time::Instant;
 
 use super::messages::WorkerCommand;
+use super::notification::Notification;
 use super::staging::{PreparedStart, StagedAttempt, StagingRequest};
 use super::{BatchDriver, WorkerHandle};
+use crate::summary::describe_rerun;
 
 /// How long staged attempts are dispatched before the event loop attends to its other inputs.
 const MAX_DISPATCH_TIME: Duration = Duration::from_millis(2);
@@ -131,13 +133,43 @@ impl BatchDriver<'_> {
     /// signature, so that later batches can reuse its result.
     fn try_reuse_outputs(&mut self, task: TaskId, signature: Option<&TaskSignature>) -> bool {
         let Some(signature) = signature else { return false };
-        let ran_at_ms = self.settings.reuse_cache.try_reuse(task, signature, self.staging.versions()).ok();
-        let entries = [
-            JournalEntry::TaskIdentified { task, identity: signature.identity() },
-            JournalEntry::TaskFingerprinted { task, fingerprint: signature.fingerprint, ran_at_ms },
-        ];
-        self.core.journal.append(entries, None);
-        ran_at_ms.is_some()
+        let cache = self.settings.reuse_cache.clone();
+        if cache.is_undecided(task) {
+            match cache.find(
+                task,
+                signature,
+                self.staging.versions(),
+                self.staging.hasher(),
+                /* may_be_absent */ false,
+            ) {
+                Ok(reuse) => {
+                    self.core.journal.append(cache.accept(task, reuse), None);
+                    return true;
+                }
+                Err(reason) => self.explain_rerun(task, &reason),
+            }
+        }
+        self.core.journal.append([cache.decline(task, signature)], None);
+        false
+    }
+
+    /// Returns true if the plan has chosen a result for the task, and its outputs are still intact.
+    fn try_reuse_as_planned(&mut self, task: TaskId) -> bool {
+        let cache = self.settings.reuse_cache.clone();
+        let Some(mut reuse) = cache.take_planned(task) else { return false };
+        if let Err(reason) = cache.refresh(&mut reuse, self.staging.hasher()) {
+            self.explain_rerun(task, &reason);
+            return false;
+        }
+        self.core.journal.append(cache.accept(task, reuse), None);
+        true
+    }
+
+    fn explain_rerun(&mut self, task: TaskId, reason: &RerunReason) {
+        if self.settings.reuse_cache.mark_explained(task.job) {
+            let text = describe_rerun(&self.settings.naming, task, 0, reason);
+            self.notify(&Notification::RerunExplained { text });
+        }
     }
 
     /// Reports an attempt as completed with an empty result.
@@ -223,6 +255,9 @@ impl BatchDriver<'_> {
         let (is_local, is_own_build) = (handle.is_local, handle.is_own_build);
         let has_single_slot = handle.slots == 1;
         self.core.sinks.on_attempt_started(attempt, task);
+        if self.try_reuse_as_planned(task) {
+            return self.complete_without_running(worker, attempt);
+        }
         if self.settings.has_checkpoints && self.staging.checkpoints().find(task).is_some() {
             self.record_timeline_events(vec![TimelineEvent::CheckpointRestored { task, attempt }]);
         }

@@ -5,14 +5,17 @@
 //! The download stores the results in the local spool, where the sinks read them, and passes the entries to the
 //! [`JournalFollower`]. The follower controls no agents and accepts no requests, so it can be stopped at any time.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::Arc;
 
-use titan_manager::journal::{AddedHost, JournalEntry, JournaledRows, RowChunk, TimelineEvent};
+use titan_manager::journal::{
+    AddedHost, CommittedContent, CommittedFile, JournalEntry, JournaledRows, OutputNote, OutputNoteKind, RowChunk,
+    TimelineEvent,
+};
 use titan_manager::{Backpressure, FinishReason, ManagerEffect, ManagerEvent, ManagerRecord, ManagerReport};
 use titan_project::files::SharedVersionIndex;
-use titan_proto::id::TaskId;
+use titan_proto::id::{JobId, TaskId};
 use titan_store::shutdown::ShutdownReceiver;
 use tokio::sync::mpsc;
 use tokio::time::{MissedTickBehavior, interval};
@@ -53,6 +56,8 @@ pub(crate) struct JournalFollower<'a> {
     job_tasks: Vec<Arc<dyn JobTasks>>,
     /// The versions of the output files that tasks have committed, with the notes on them.
     committed_outputs: SharedVersionIndex,
+    /// The jobs whose temporary outputs are not downloaded.
+    skipped_jobs: BTreeSet<JobId>,
     rows: JournaledRows,
     /// When each task finished on its host. A task is removed once its outcome is delivered.
     task_finished_at_ms: BTreeMap<TaskId, u64>,
@@ -70,6 +75,7 @@ impl<'a> JournalFollower<'a> {
         core: BatchCore<'a>,
         job_tasks: Vec<Arc<dyn JobTasks>>,
         committed_outputs: SharedVersionIndex,
+        skipped_jobs: BTreeSet<JobId>,
         rows: JournaledRows,
         task_finished_at_ms: BTreeMap<TaskId, u64>,
     ) -> Self {
@@ -77,6 +83,7 @@ impl<'a> JournalFollower<'a> {
             core,
             job_tasks,
             committed_outputs,
+            skipped_jobs,
             rows,
             leader_time_ms: task_finished_at_ms.values().copied().max(),
             task_finished_at_ms,
@@ -188,14 +195,22 @@ impl<'a> JournalFollower<'a> {
                 | JournalEntry::MoreJobs(_)
                 | JournalEntry::TaskIdentified { .. }
                 | JournalEntry::TaskFingerprinted { .. }
+                | JournalEntry::TaskSigned { .. }
                 | JournalEntry::ServiceUpdated { .. }
                 | JournalEntry::CancelRequested => {
                     self.core.journal.append([entry], None);
                 }
                 JournalEntry::RowsRead(chunk) => self.replay_rows(chunk),
-                JournalEntry::Output(ref note) if note.kind.is_about_input() => {
+                JournalEntry::Output(ref note)
+                    if note.kind.is_about_input()
+                        || (self.skipped_jobs.contains(&note.task.job)
+                            && matches!(note.kind, OutputNoteKind::Attributes(_))) =>
+                {
                     self.committed_outputs.lock().add_note(note);
                     self.core.journal.append([entry], None);
+                }
+                JournalEntry::FilesCommitted { task, files } if self.skipped_jobs.contains(&task.job) => {
+                    self.add_absent_outputs(task, files);
                 }
                 // The remaining entries describe the leader's own files.
                 _ => {}
@@ -206,6 +221,20 @@ impl<'a> JournalFollower<'a> {
         if !self.has_leader_finished {
             self.core.journal.append([JournalEntry::Downloaded { results_position, entries_position }], None);
         }
+    }
+
+    /// Journals the leader's list of a task's outputs, so that later batches know their hashes.
+    fn add_absent_outputs(&mut self, task: TaskId, files: Vec<CommittedFile>) {
+        let mut versions = self.committed_outputs.lock();
+        for file in
+            files.iter().filter(|file| !file.content.is_unchanged() && file.content != CommittedContent::Deleted)
+        {
+            let note = OutputNote { task, path: file.path.clone(), kind: OutputNoteKind::Absent };
+            versions.add_note(&note);
+            self.core.journal.append([JournalEntry::Output(note)], None);
+        }
+        versions.add_files(task, &files);
+        self.core.journal.append([JournalEntry::FilesCommitted { task, files }], None);
     }
 
     fn replay_rows(&mut self, chunk: RowChunk) {

@@ -114,6 +114,10 @@ impl BatchDriver<'_> {
         if let Some(reason) = &self.core.report.feed_error {
             return Some(Refusal::new(format!("not all values can be read: {reason}")));
         }
+        if self.settings.reuse_cache.has_planned_results() && self.staging.versions().lock().has_absent_outputs() {
+            let message = "its hosts would have to run reused tasks, whose temporary inputs no longer exist";
+            return Some(Refusal::new(message).with_hint("interrupt the batch, then detach it"));
+        }
         let HandoverPhase::ReadingValues { started_at, last_growth, .. } = &mut self.handover else { return None };
         let counts = self.core.manager.counts();
         // `last_growth` holds the number of tasks, and the time at which that number last increased.

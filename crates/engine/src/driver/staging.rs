@@ -1,8 +1,7 @@
 //! Stages attempts. After the manager has decided to start an attempt, and before the attempt is sent to its worker,
 //! its input files are listed and hashed on background threads.
 //!
-//! Staging also computes a task's *identity*: a hash of its command and inputs, by which results are reused across
-//! batches.
+//! Staging also completes a task's signature, by which results are reused across batches.
 
 mod inputs;
 mod read_queue;
@@ -17,27 +16,30 @@ use titan_manager::WorkerId;
 use titan_project::files::check::OutputCheck;
 use titan_project::files::chunk::SplitCache;
 use titan_project::files::contents::{InputHasher, InputListing};
+use titan_project::files::named::NamedFileWatch;
 use titan_project::files::provenance::ProvenanceCheck;
 use titan_project::files::{InputError, SharedVersionIndex, TaskFiles};
 use titan_project::reuse::TaskSignature;
 use titan_project::snapshot::InputSnapshot;
 use titan_proto::command::{AttemptLimits, CommandTask};
-use titan_proto::files::FileSetId;
+use titan_proto::files::{BlobId, FileSetId};
 use titan_proto::id::{AttemptId, JobId, TaskId};
 use titan_proto::message::{TaskPayload, ToAgent};
+use titan_spec::batch::deferred::DeferredArray;
 use titan_spec::batch::{Batch, BatchKind};
 use titan_spec::paths::DeclaredOutput;
 use titan_store::checkpoints::Checkpoints;
 use titan_store::dir::BatchDir;
 use titan_store::journal::{BatchJournal, RecoveryScope};
-use titan_store::versions::VersionStore;
 use titan_system::boxed;
 use tokio::sync::{mpsc, oneshot};
 
 use crate::tasks::rows::{self, FanOutError};
 use crate::tasks::{JobTasks, TaskError};
-use inputs::InputSources;
+pub(crate) use inputs::InputCaveats;
 use read_queue::ReadQueue;
+
+pub(crate) type SharedSnapshot = Result<Arc<InputSnapshot>, Arc<InputError>>;
 
 /// Tracks the attempts that are being staged.
 pub(crate) struct TaskStaging {
@@ -52,19 +54,24 @@ pub(crate) struct TaskStaging {
     last_ordered_done: BTreeMap<WorkerId, oneshot::Receiver<()>>,
 }
 
-struct StagingContext {
+/// Everything that the inputs of tasks are read with.
+pub(crate) struct StagingContext {
     project_root: PathBuf,
     batch_dir: PathBuf,
     /// The snapshot of the inputs that all tasks of a job share, or the error from opening it.
-    snapshot: Result<InputSnapshot, Arc<InputError>>,
+    snapshot: SharedSnapshot,
     /// Whether the snapshot refers directly to files in the project, which outputs may replace.
     references_project_files: bool,
+    /// The hash of the Python environment of each job that has one.
+    python_environments: BTreeMap<JobId, BlobId>,
     checkpoints: Checkpoints,
-    hasher: InputHasher,
+    pub(crate) hasher: InputHasher,
+    /// `None` unless the batch comes from a batch file, and this is the machine that has its project.
+    named_files: Option<Arc<NamedFileWatch>>,
     /// Caches the chunk boundaries of input files that are split among tasks.
     split_cache: SplitCache,
     /// The versions of the output files that tasks have committed so far.
-    committed_outputs: SharedVersionIndex,
+    pub(crate) committed_outputs: SharedVersionIndex,
     journal: BatchJournal,
     /// Whether the project is the copy that the leader of a detached batch has.
     is_leader: bool,
@@ -124,25 +131,27 @@ impl StagingRequest {
     }
 }
 
-impl TaskStaging {
-    /// Creates the staging state for a batch.
-    ///
-    /// `committed_outputs` is shared with the code that commits output files. If `always_hash_inputs` is set, inputs
-    /// are hashed even for agents that read them in place.
+impl StagingContext {
+    /// `committed_outputs` is shared with the code that commits output files.
     pub(crate) fn new(
         batch: &Batch,
         directory: &BatchDir,
-        snapshot: Result<InputSnapshot, Arc<InputError>>,
+        snapshot: SharedSnapshot,
         committed_outputs: SharedVersionIndex,
-        always_hash_inputs: bool,
+        hasher: InputHasher,
+        named_files: Option<Arc<NamedFileWatch>>,
     ) -> Self {
-        let (staged_tx, staged_rx) = mpsc::unbounded_channel();
-        let context = StagingContext {
+        let python_hash =
+            snapshot.as_ref().ok().and_then(|snapshot| snapshot.python_environment_hash(directory.path()));
+        let python_jobs = (0..).map(JobId).zip(&batch.jobs).filter(|(_, job)| job.has_venv);
+        Self {
+            python_environments: python_jobs.filter_map(|(id, _)| Some((id, python_hash?))).collect(),
             project_root: batch.root.clone(),
             is_leader: directory.journal().recovery_scope() != RecoveryScope::SameMachine,
             provenance: matches!(batch.kind, BatchKind::File(_))
                 .then(|| ProvenanceCheck::new(batch, committed_outputs.clone())),
-            hasher: InputHasher::new(VersionStore::new(directory.path()), always_hash_inputs),
+            hasher,
+            named_files,
             split_cache: SplitCache::default(),
             batch_dir: directory.path().to_owned(),
             references_project_files: snapshot
@@ -153,7 +162,27 @@ impl TaskStaging {
             committed_outputs,
             journal: directory.journal().clone(),
             shared_listings: Mutex::default(),
-        };
+        }
+    }
+
+    /// Reads the rows of a job that fans out, using blocking I/O.
+    pub(crate) fn read_rows(&self, array: &DeferredArray) -> Result<Vec<ValueRow>, FanOutError> {
+        rows::read(array, &self.committed_outputs, &self.project_root, &self.hasher.for_task())
+    }
+
+    /// Returns a task's signature without the files that it reads.
+    pub(crate) fn definition(&self, task: TaskId, tasks: &dyn JobTasks) -> Option<TaskSignature> {
+        let mut signature = tasks.signature(task.index)?;
+        if let Some(hash) = self.python_environments.get(&task.job) {
+            signature.add_python_environment(*hash);
+        }
+        Some(signature)
+    }
+}
+
+impl TaskStaging {
+    pub(crate) fn new(context: StagingContext, directory: &BatchDir) -> Self {
+        let (staged_tx, staged_rx) = mpsc::unbounded_channel();
         Self {
             context: Arc::new(context),
             reads: ReadQueue::new(Arc::clone(directory.system()), titan_platform::machine::cores().max(1)),
@@ -168,25 +197,17 @@ impl TaskStaging {
     /// to wait for. Otherwise [`TaskStaging::next`] returns it later.
     pub(crate) fn stage(&mut self, request: StagingRequest, tasks: &dyn JobTasks) -> Option<StagedAttempt> {
         let StagingRequest { worker, has_single_slot, attempt, task, .. } = request;
-        let mut signature = tasks.signature(task.index);
-        if let (Some(signature), Ok(snapshot)) = (&mut signature, &self.context.snapshot)
-            && let Some(hash) = snapshot.python_environment_hash(task.job)
-        {
-            signature.add_python_environment(hash);
-        }
+        let mut signature = self.context.definition(task, tasks);
         let to_staged =
             move |signature, prepared_start| StagedAttempt { worker, attempt, task, signature, prepared_start };
         let files = match tasks.files(task.index).and_then(|files| self.check_collisions(files)) {
             Ok(files) => files,
             Err(error) => return Some(to_staged(signature, Err(error))),
         };
-        let sources = InputSources {
-            has_shared_inputs: tasks.has_shared_inputs(),
-            checkpoint_archive: request.command.checkpoint.as_ref().and_then(|_| self.context.checkpoints.find(task)),
-            named_paths: self.context.provenance.as_ref().map(|_| tasks.named_paths(task.index)).unwrap_or_default(),
-            files,
-        };
-        if !sources.needs_listing() && sources.named_paths.in_project.is_empty() {
+        let mut sources = self.context.sources(task, tasks, files);
+        sources.checkpoint_archive =
+            request.command.checkpoint.as_ref().and_then(|_| self.context.checkpoints.find(task));
+        if !sources.needs_listing() && sources.named_paths.local.is_empty() {
             let staged = to_staged(signature, Ok(request.into_start(&sources.files, Vec::new())));
             let must_wait = has_single_slot && self.pending.values().any(|pending_worker| *pending_worker == worker);
             if !must_wait {
@@ -214,10 +235,8 @@ impl TaskStaging {
     /// Reads the rows of a job that fans out, on a blocking thread.
     pub(crate) fn read_rows(&self, tasks: Arc<dyn JobTasks>) -> oneshot::Receiver<Result<Vec<ValueRow>, FanOutError>> {
         let context = Arc::clone(&self.context);
-        self.reads.run(move || {
-            let array = tasks.deferred_array().expect("only a deferred array has rows to read");
-            rows::read(array, &context.committed_outputs, &context.project_root, &context.hasher.for_task())
-        })
+        self.reads
+            .run(move || context.read_rows(tasks.deferred_array().expect("only a deferred array has rows to read")))
     }
 
     pub(crate) fn versions(&self) -> &SharedVersionIndex {

@@ -6,7 +6,6 @@ use titan_config::Error;
 use titan_manager::{HostId, Manager, ManagerConfig, ManagerEvent};
 use titan_project::commit::Committer;
 use titan_project::files::{OutputReport, SharedVersionIndex};
-use titan_project::snapshot::InputSnapshot;
 use titan_proto::id::{JobId, TaskId};
 use titan_spec::batch::{Batch, RunSpec};
 use titan_spec::paths::path_from_bytes;
@@ -18,13 +17,14 @@ use titan_store::{job_durations, mailbox};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
+use super::temporary::{ResultFetcher, TemporaryOutputs};
 use super::{BatchFuture, PreparedBatch};
 use crate::driver::batch_core::BatchCore;
 use crate::driver::fan_out::RowReads;
 use crate::driver::follower::{DownloadEvent, JournalFollower};
 use crate::driver::output_locations::OutputLocations;
 use crate::driver::service_updates::ServiceVersions;
-use crate::driver::staging::TaskStaging;
+use crate::driver::staging::{StagingContext, TaskStaging};
 use crate::driver::{
     BatchDriver, BatchObserver, DriverInputs, DriverJobs, DriverSettings, HOST_EVENT_CAPACITY, RunReport,
 };
@@ -57,7 +57,10 @@ impl<'a> PreparedBatch<'a> {
             let batch_future = self.drive(observer, sink_thread, committer.versions.clone(), requests, shutdown);
             let report = mailbox::serve_during(directory.path(), request_sender, batch_future).await?;
             save_durations(&report, batch, directory);
-            Ok(commit_and_report_outputs(report, kernel_outputs, &committer, batch))
+            if let Some(outputs) = TemporaryOutputs::at_end(&report, batch, directory, &committer).await {
+                outputs.remove_consumed();
+            }
+            Ok(commit_and_report_outputs(report, kernel_outputs, &committer, batch, directory))
         })
     }
 
@@ -89,6 +92,7 @@ impl<'a> PreparedBatch<'a> {
         observer: &'f mut dyn BatchObserver,
         reporter: Box<dyn ResultReporter>,
         downloads: mpsc::Receiver<DownloadEvent>,
+        fetch_results: ResultFetcher<'f>,
         shutdown: &'f mut ShutdownReceiver,
     ) -> BatchFuture<'f>
     where
@@ -102,7 +106,7 @@ impl<'a> PreparedBatch<'a> {
                 .unfinished_attempts()
                 .for_each(|(attempt, task)| sink_thread.on_attempt_started(attempt, task));
             let config = ManagerConfig { is_follower: true, ..self.manager_config() };
-            let job_tasks = self.jobs.iter().map(|job| job.tasks.to_job_tasks()).collect();
+            let job_tasks: Vec<_> = self.jobs.iter().map(|job| job.tasks.to_job_tasks()).collect();
             let specs = self.job_specs(&committer.versions.lock().order);
             let rows = std::mem::take(&mut self.recovered.rows);
             let task_finished_at_ms = std::mem::take(&mut self.recovered.task_finished_at_ms);
@@ -112,11 +116,24 @@ impl<'a> PreparedBatch<'a> {
                 (0..self.host_names.len() as u32).map(|id| ManagerEvent::HostStarting { host: HostId(id) }).collect();
             initial_events.push(ManagerEvent::Submit(specs));
             initial_events.extend(self.value_sources.iter().map(|(job, _)| ManagerEvent::Close { job: *job }));
-            let follower =
-                JournalFollower::new(batch_core, job_tasks, committer.versions.clone(), rows, task_finished_at_ms);
-            let report = follower.run(initial_events, downloads, shutdown).await;
+            let follower = JournalFollower::new(
+                batch_core,
+                job_tasks.clone(),
+                committer.versions.clone(),
+                self.skipped_jobs.clone(),
+                rows,
+                task_finished_at_ms,
+            );
+            let mut report = follower.run(initial_events, downloads, shutdown).await;
             save_durations(&report, self.batch, self.directory);
-            Ok(commit_and_report_outputs(report, kernel_outputs, &committer, self.batch))
+            if let Some(outputs) = TemporaryOutputs::at_end(&report, self.batch, self.directory, &committer).await {
+                tokio::select! {
+                    result = outputs.download_needed(&self.skipped_jobs, &job_tasks, fetch_results) => result?,
+                    reason = shutdown.next() => report.shutdown_reason = Some(reason),
+                }
+                outputs.remove_consumed();
+            }
+            Ok(commit_and_report_outputs(report, kernel_outputs, &committer, self.batch, self.directory))
         })
     }
 
@@ -137,7 +154,7 @@ impl<'a> PreparedBatch<'a> {
         let job_tasks: Vec<_> = self.jobs.iter().map(|job| job.tasks.to_job_tasks()).collect();
         let service_versions = ServiceVersions::restore(self.batch, self.directory, &self.recovered, &job_tasks);
         let output_locations = OutputLocations::new(self.batch, committed_versions.clone());
-        let staging = self.create_staging(committed_versions);
+        let staging = TaskStaging::new(self.staging_context(committed_versions), self.directory);
         let checkpoints = staging.checkpoints().clone();
         let config = self.manager_config();
         let is_cancelled = self.recovered.is_cancel_requested;
@@ -163,7 +180,7 @@ impl<'a> PreparedBatch<'a> {
             // The host of a detached batch is not the user's to keep awake.
             inhibits_sleep: self.batch.sleep_policy.inhibits_sleep
                 && self.directory.journal().recovery_scope() == RecoveryScope::SameMachine,
-            reuse_cache: self.options.reuse,
+            reuse_cache: self.reuse,
             naming: self.naming,
         };
         drop(self.jobs);
@@ -174,20 +191,9 @@ impl<'a> PreparedBatch<'a> {
             .await)
     }
 
-    /// Creates the staging state, which takes over the snapshot.
-    pub(super) fn create_staging(&mut self, versions: SharedVersionIndex) -> TaskStaging {
-        let has_signatures =
-            self.jobs.iter().any(|job| job.spec.task_count > 0 && job.tasks.to_job_tasks().signature(0).is_some());
-        let mut snapshot = std::mem::replace(&mut self.snapshot, Ok(InputSnapshot::default()));
-        if let Ok(snapshot) = &mut snapshot {
-            snapshot.record_python_environment_hash(self.batch, self.directory.path());
-        }
-        self.options.reuse.register_current_batch(self.batch, self.directory.path(), snapshot.as_mut().ok());
-        let staging = TaskStaging::new(self.batch, self.directory, snapshot, versions, has_signatures);
-        for (path, blob) in &self.options.input_hashes {
-            staging.hasher().add_known_hash(path, *blob);
-        }
-        staging
+    pub(super) fn staging_context(&self, versions: SharedVersionIndex) -> StagingContext {
+        let (snapshot, hasher) = (self.snapshot.clone(), self.hasher.for_task());
+        StagingContext::new(self.batch, self.directory, snapshot, versions, hasher, self.named_files.clone())
     }
 
     /// Returns the maximum time that stopping the batch takes. Services stop one after another, after all other tasks.
@@ -214,6 +220,7 @@ fn commit_and_report_outputs(
     kernel_outputs: Option<KernelOutputs>,
     committer: &Committer,
     batch: &Batch,
+    directory: &BatchDir,
 ) -> RunReport {
     let completion = report.completion.filter(|completion| {
         completion.reason.is_done() && report.sink_reports.is_some() && report.shutdown_reason.is_none()
@@ -244,8 +251,8 @@ fn commit_and_report_outputs(
     }
     report.output_report = OutputReport::new(
         &committer.versions.lock(),
-        &batch.jobs,
-        &committer.project.root,
+        batch,
+        directory.path(),
         completion.is_some() && report.output_files.is_ok(),
     );
     report

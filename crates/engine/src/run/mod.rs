@@ -5,21 +5,24 @@
 //! adopt their running attempts.
 //!
 //! - [`drive`]: runs the batch, or downloads its results.
-//! - [`forecast`]: predicts which tasks `--reuse` would run.
 //! - [`mod@hosts`]: builds the manager's configuration and the supervisor of each host.
 //! - [`jobs`]: validates jobs before any of them runs.
+//! - [`plan`]: decides before the start which tasks `--reuse` runs.
 //! - [`reopen`]: decides which finished tasks run again.
 //! - [`sinks`]: creates a sink for each job, which writes or prints the results of the job's tasks.
+//! - [`temporary`]: removes temporary outputs, and makes a resumed batch write them again.
 //! - [`values`]: reads the values from which tasks are created.
 
 mod drive;
-pub mod forecast;
 mod hosts;
 mod jobs;
+pub mod plan;
 mod reopen;
 mod sinks;
+pub mod temporary;
 mod values;
 
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -30,20 +33,24 @@ use titan_config::values::combine::ValueRows;
 use titan_config::values::{WarningHandler, ignore_warnings};
 use titan_launch::{DirectTransport, Transport};
 use titan_manager::journal::{BootId, JobDisplayInfo, JournalEntry, RecoveredState};
-use titan_project::files::InputError;
+use titan_project::files::contents::InputHasher;
+use titan_project::files::named::NamedFileWatch;
 use titan_project::python;
 use titan_project::reuse::ReuseCache;
+use titan_project::reuse::record::Record;
 use titan_project::snapshot::InputSnapshot;
 use titan_proto::files::BlobId;
 use titan_proto::id::{Epoch, JobId};
 use titan_proto::message::JobPayload;
-use titan_spec::batch::{Batch, JobValues, TaskArray};
+use titan_spec::batch::{Batch, BatchKind, JobValues, TaskArray};
 use titan_store::dir::BatchDir;
+use titan_store::journal::RecoveryScope;
 use titan_store::naming::TaskNaming;
 use titan_store::versions::VersionStore;
 use titan_system::now_ms;
 
 use crate::driver::RunReport;
+use crate::driver::staging::SharedSnapshot;
 use crate::tasks::feed::ValueFeedSource;
 use crate::tasks::parts::PartReceiver;
 use crate::tasks::spec::PreparedJob;
@@ -58,8 +65,8 @@ pub struct EngineOptions {
     pub transport: Arc<dyn Transport>,
     /// Whether tasks that have already failed run again (`--retry-failed`).
     pub should_retry_failed: bool,
-    /// Results of earlier batches that need not be computed again.
-    pub reuse: ReuseCache,
+    /// The record of the batch file, if its results may be reused.
+    pub record: Option<Record>,
     /// Task values that a program supplies through the Rust API.
     pub dynamic_values: Option<ValueRows>,
     /// Receives the kernel tasks ("parts") that a program submits one at a time. If set, the batch has no other tasks.
@@ -83,7 +90,7 @@ impl Default for EngineOptions {
         Self {
             transport: Arc::new(DirectTransport),
             should_retry_failed: false,
-            reuse: ReuseCache::default(),
+            record: None,
             dynamic_values: None,
             part_receiver: None,
             snapshot: None,
@@ -110,7 +117,13 @@ pub struct PreparedBatch<'a> {
     /// Number of tasks that `value_sources` produce, if it is known in advance.
     total_tasks: Option<u64>,
     /// The snapshot of the input files that tasks share. If it could not be taken, only the tasks that need it fail.
-    snapshot: Result<InputSnapshot, Arc<InputError>>,
+    snapshot: SharedSnapshot,
+    hasher: InputHasher,
+    named_files: Option<Arc<NamedFileWatch>>,
+    reuse: ReuseCache,
+    /// The jobs whose temporary outputs a download leaves on the hosts.
+    skipped_jobs: BTreeSet<JobId>,
+    has_started_epoch: bool,
     options: EngineOptions,
 }
 
@@ -124,8 +137,13 @@ impl<'a> PreparedBatch<'a> {
     ) -> Result<Self, Error> {
         reopen::reopen_tasks_and_services(batch, directory, &mut recovered, options.should_retry_failed);
         let mut prepared = Self::restore(batch, directory, recovered, options)?;
+        prepared.reopen_needed_producers();
         let read_snapshot = || InputSnapshot::read_or_take(batch, directory.path());
-        prepared.snapshot = prepared.options.snapshot.take().map_or_else(read_snapshot, Ok).map_err(Arc::new);
+        prepared.snapshot =
+            prepared.options.snapshot.take().map_or_else(read_snapshot, Ok).map(Arc::new).map_err(Arc::new);
+        let record = prepared.options.record.take();
+        let snapshot = prepared.snapshot.clone().unwrap_or_default();
+        prepared.reuse = ReuseCache::new(record, batch, &directory.to_stored(), &snapshot, &prepared.recovered);
         for (job, prepared_job) in batch.jobs.iter().zip(&mut prepared.jobs) {
             if let (true, JobPayload::Command(command)) = (job.has_venv, &mut prepared_job.spec.work) {
                 command.venv = prepared.snapshot.as_ref().map_err(Error::usage)?.venv_key;
@@ -160,6 +178,8 @@ impl<'a> PreparedBatch<'a> {
         let should_retry_failed = false;
         reopen::reopen_tasks(directory, &mut recovered, should_retry_failed);
         let mut prepared = Self::restore(batch, directory, recovered, EngineOptions::default())?;
+        prepared.reuse =
+            ReuseCache::new(None, batch, &directory.to_stored(), &InputSnapshot::default(), &prepared.recovered);
         for (job, id) in batch.jobs.iter().zip((0..).map(JobId)) {
             if matches!(job.values, JobValues::Lists(_) | JobValues::Dynamic) {
                 prepared.value_sources.push((id, ValueFeedSource::Closed));
@@ -203,6 +223,16 @@ impl<'a> PreparedBatch<'a> {
             }
         }
         let scheduler = batch.settings.apply_to(&batch.cluster.scheduler);
+        let has_signatures =
+            jobs.iter().any(|job| job.spec.task_count > 0 && job.tasks.to_job_tasks().signature(0).is_some());
+        let hasher = InputHasher::new(VersionStore::new(directory.path()), has_signatures);
+        for (path, blob) in &options.input_hashes {
+            hasher.add_known_hash(path, *blob);
+        }
+        let is_leader = directory.journal().recovery_scope() != RecoveryScope::SameMachine;
+        let named_files = (matches!(batch.kind, BatchKind::File(_)) && !is_leader).then(|| {
+            Arc::new(NamedFileWatch::new(&batch.root, hasher.for_task(), directory.to_stored().key().started_at_ms))
+        });
         Ok(Self {
             batch,
             directory,
@@ -213,7 +243,12 @@ impl<'a> PreparedBatch<'a> {
             jobs,
             value_sources: Vec::new(),
             total_tasks: Some(0),
-            snapshot: Ok(InputSnapshot::default()),
+            snapshot: Ok(Arc::default()),
+            hasher,
+            named_files,
+            reuse: ReuseCache::default(),
+            skipped_jobs: BTreeSet::new(),
+            has_started_epoch: false,
             options,
         })
     }
@@ -237,6 +272,10 @@ impl<'a> PreparedBatch<'a> {
 
     pub fn naming(&self) -> &Arc<TaskNaming> {
         &self.naming
+    }
+
+    pub fn reuse(&self) -> &ReuseCache {
+        &self.reuse
     }
 
     /// Returns the state that earlier managers have recorded in the journal.
@@ -263,8 +302,11 @@ impl<'a> PreparedBatch<'a> {
         }
     }
 
-    /// Commits a new epoch. This must happen before the manager takes any other action.
+    /// Commits a new epoch, unless that has happened. The manager must take no action before.
     async fn start_epoch(&mut self) -> Result<(), Error> {
+        if std::mem::replace(&mut self.has_started_epoch, true) {
+            return Ok(());
+        }
         let plan_hash = compute_plan_hash(self.jobs.iter().map(|job| &job.spec));
         if self.recovered.plan_hash().is_some_and(|previous_hash| previous_hash != plan_hash) {
             let message = format!("cannot resume batch {}: the task list has changed", self.directory.id());

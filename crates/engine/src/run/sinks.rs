@@ -28,17 +28,25 @@ impl PreparedBatch<'_> {
     /// Returns the committer that moves output files into the user's local project. It does not overwrite edits that
     /// were made after the batch started.
     pub(super) fn local_committer(&self) -> Arc<Committer> {
-        self.create_committer(self.directory.to_stored().header.map(|header| header.started_at_ms))
+        self.create_committer(self.started_at_ms())
+    }
+
+    pub(super) fn started_at_ms(&self) -> Option<u64> {
+        self.directory.to_stored().header.map(|header| header.started_at_ms)
     }
 
     /// `started_at_ms` is when the batch started. It is `None` on the leader of a detached batch, whose copy of the
     /// project has no user edits to protect.
     pub(super) fn create_committer(&self, started_at_ms: Option<u64>) -> Arc<Committer> {
+        Arc::new(Committer::new(self.project_context(started_at_ms), self.restore_versions(), self.directory))
+    }
+
+    pub(super) fn project_context(&self, started_at_ms: Option<u64>) -> ProjectContext {
         let job_display_info = job_display_info(&self.jobs);
         let jobs_with_successors = self.batch.jobs_with_consumed_outputs();
         let outputs_become_shared_inputs = started_at_ms.is_some() && self.batch.has_downstream_shared_inputs();
         let is_detached_download = started_at_ms.is_some() && DetachRecord::read(self.directory.path()).is_some();
-        let project = ProjectContext {
+        ProjectContext {
             root: self.batch.root.clone(),
             batch_started_ms: started_at_ms,
             journal_repaired_ns: titan_store::journal::damage::repaired_at_ns(self.directory.path()),
@@ -46,8 +54,7 @@ impl PreparedBatch<'_> {
             jobs_with_successors,
             outputs_become_shared_inputs,
             is_detached_download,
-        };
-        Arc::new(Committer::new(project, self.restore_versions(), self.directory))
+        }
     }
 
     pub(super) fn restore_versions(&self) -> SharedVersionIndex {
@@ -150,7 +157,9 @@ impl PreparedBatch<'_> {
             directory: self.directory,
             recovered: &self.recovered,
             keeps_order: self.batch.output.mode.keeps_order(),
-            reuse: self.options.reuse.clone(),
+            reuse: self.reuse.clone(),
+            named_files: self.named_files.clone(),
+            skipped_jobs: &self.skipped_jobs,
             committer: Arc::clone(committer),
         }
     }

@@ -14,9 +14,10 @@ use titan_fs::{create_private_dir_all, sync, write_private_file};
 use titan_manager::journal::{CommittedFile, JournalEntry, OutputNoteKind, RecoveredState};
 use titan_manager::{TaskLifecycle, TaskOutcome};
 use titan_project::commit::{CommitOutcome, Committer};
+use titan_project::files::named::NamedFileWatch;
 use titan_project::reuse::ReuseCache;
 use titan_proto::id::{AttemptId, JobId, TaskId};
-use titan_spec::paths::path_from_bytes;
+use titan_spec::paths::{path_from_bytes, path_to_bytes};
 use titan_store::dir::{BatchDir, UNDELIVERED_DIR};
 use titan_store::journal::BatchJournal;
 use titan_store::naming::TaskNaming;
@@ -41,6 +42,9 @@ pub(crate) struct SinkContext<'a> {
     pub(crate) keeps_order: bool,
     /// Results of earlier batches that need not be computed again.
     pub(crate) reuse: ReuseCache,
+    pub(crate) named_files: Option<Arc<NamedFileWatch>>,
+    /// The jobs whose results lack the output files, which are temporary and stay on the hosts.
+    pub(crate) skipped_jobs: &'a BTreeSet<JobId>,
     pub(crate) committer: Arc<Committer>,
 }
 
@@ -55,6 +59,7 @@ pub(crate) struct CommandSink {
     undelivered_dir: PathBuf,
     /// The committed files of each task that has not been reported yet.
     committed_paths: BTreeMap<u32, Vec<PathBuf>>,
+    skips_files: bool,
     keeps_order: bool,
     /// Finished tasks that are waiting to be reported. Their values stay in `tasks` until then.
     unreported: BTreeMap<u32, UnreportedTask>,
@@ -70,6 +75,7 @@ pub(crate) struct CommandSink {
     pending_removals: VecDeque<PendingRemoval>,
     retryable_values: RetryableValues,
     reuse: ReuseCache,
+    named_files: Option<Arc<NamedFileWatch>>,
     /// The saved copy of titan's piped stdin, if there is one. Tasks read their chunks from it.
     saved_pipe: Option<SavedPipe>,
 }
@@ -114,6 +120,7 @@ impl CommandSink {
             spool,
             committer: Arc::clone(&context.committer),
             committed_paths: committed_files.map(|(task, files)| (task.index, file_paths(files))).collect(),
+            skips_files: context.skipped_jobs.contains(&job),
             keeps_order: context.keeps_order,
             unreported: BTreeMap::new(),
             interrupted: BTreeMap::new(),
@@ -122,6 +129,7 @@ impl CommandSink {
             journal: context.directory.journal().clone(),
             pending_removals: VecDeque::new(),
             reuse: context.reuse.clone(),
+            named_files: context.named_files.clone(),
             saved_pipe: context.directory.saved_pipe().cloned(),
         }
     }
@@ -166,7 +174,8 @@ impl CommandSink {
     pub(super) fn start_report(&mut self, UnreportedTask { outcome, finished_at }: UnreportedTask) -> TaskRecord {
         let index = outcome.task.index;
         let host_name = outcome.host.map(|host| self.host_names[host.0 as usize].clone());
-        let output_paths = self.committed_paths.remove(&index).unwrap_or_default();
+        let mut output_paths = self.committed_paths.remove(&index).unwrap_or_default();
+        output_paths.retain(|path| !self.committer.versions.lock().is_absent(outcome.task, path_to_bytes(path)));
         // Keep the values of a task that the user may retry. A task without a failure reason cannot be retried: it has
         // completed, or was cancelled with the whole batch.
         if outcome.reason.is_some() {
@@ -218,6 +227,18 @@ impl CommandSink {
         sync::sync_files([&path, &self.undelivered_dir])
     }
 
+    /// Journals which local files a task has seen, if it has run and its command names any.
+    fn check_named_files(&self, task: TaskId) {
+        let Some(watch) = &self.named_files else { return };
+        if self.reuse.is_reused(task) {
+            return watch.forget(task);
+        }
+        let patterns = self.tasks.named_paths(task.index).local;
+        if let Some(check) = watch.on_task_completed(task, &patterns, &self.committer.versions) {
+            self.journal.append([JournalEntry::NamedFilesChecked { task, check }], None);
+        }
+    }
+
     /// Commits the files of a task. Also returns an error message if the task must fail because of an output collision.
     fn commit_stored_result(&self, task: TaskId) -> io::Result<(CommitOutcome, Option<String>)> {
         let mut result = self.spool.open(task)?.unwrap_or(StoredResult::InMemory(io::Cursor::default()));
@@ -244,7 +265,10 @@ impl CommandSink {
 
 impl JobSink for CommandSink {
     fn commit(&mut self, task: TaskId) -> io::Result<Option<String>> {
-        let (commit_outcome, collision_message) = match self.reuse.take_pending_result(task) {
+        if self.skips_files {
+            return Ok(None);
+        }
+        let (commit_outcome, collision_message) = match self.reuse.take_uncommitted_result(task) {
             Some(reused_result) => {
                 let task_files = self.tasks.files(task.index).unwrap_or_default();
                 (self.committer.commit_reused_result(task, &reused_result, &task_files)?, None)
@@ -263,6 +287,9 @@ impl JobSink for CommandSink {
         _reporter: &mut dyn ResultReporter,
     ) -> io::Result<()> {
         let index = outcome.task.index;
+        if outcome.state == TaskLifecycle::Completed {
+            self.check_named_files(outcome.task);
+        }
         let chunk = self.tasks.finish_chunk(index);
         if let (Some(chunk), Some(saved_pipe)) = (chunk, &self.saved_pipe)
             && outcome.state != TaskLifecycle::Cancelled
@@ -368,6 +395,8 @@ mod tests {
             recovered: &RecoveredState::default(),
             keeps_order: true,
             reuse: ReuseCache::default(),
+            named_files: None,
+            skipped_jobs: &BTreeSet::new(),
             committer: Arc::new(Committer::new(ProjectContext::default(), SharedVersionIndex::default(), &directory)),
         };
         let tasks = Arc::new(RecordingTasks::default());

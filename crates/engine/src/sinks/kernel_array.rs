@@ -225,7 +225,7 @@ impl JobSink for KernelArraySink {
         let run_index = task.index / tasks_per_run;
         let task_in_run = task.index % tasks_per_run;
         let mut run = self.take_or_create_run(run_index);
-        let result = match self.reuse.take_pending_result(task) {
+        let result = match self.reuse.take_uncommitted_result(task) {
             Some(reused_result) => {
                 self.commit_reused(task, &reused_result).and(self.finish_processing_task(run_index, &mut run))
             }

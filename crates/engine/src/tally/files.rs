@@ -10,6 +10,7 @@ use titan_config::Error;
 use titan_config::text::{format_path_list, pluralize, printable};
 use titan_config::units::human_size;
 use titan_project::files::{OutputConflict, OutputReport, SharedVersionIndex};
+use titan_proto::id::JobId;
 use titan_spec::batch::{Batch, BatchKind};
 use titan_spec::order::TaskOrder;
 use titan_spec::paths::path_from_bytes;
@@ -49,6 +50,8 @@ pub struct FileSummary {
     outdated_warning: Option<String>,
     /// The warnings about files from earlier runs.
     old_file_warnings: Vec<String>,
+    /// The note about reused tasks that declare no files.
+    undeclared_reuse_note: Option<String>,
 }
 
 /// Maximum number of tasks that a warning names.
@@ -91,8 +94,8 @@ impl FileSummary {
         );
         let report = OutputReport::new(
             &SharedVersionIndex::restore(order, &recovered).lock(),
-            &batch.jobs,
-            &batch.root,
+            batch,
+            directory,
             has_batch_stopped,
         );
         Ok(Self::new(directory, batch, &BatchHistory::read(directory)?, report))
@@ -122,6 +125,7 @@ impl FileSummary {
             checkpoint_resumed_task_count: retained_index
                 .checkpoint_resumed_task_count(|host| !pod_hosts.contains(host)),
             resumed_after_pod_task_count: retained_index.checkpoint_resumed_task_count(|host| pod_hosts.contains(host)),
+            undeclared_reuse_note: None,
             old_file_warnings: old_files::warnings(&report.old_files, batch),
             report,
             replaced_files: (backup_dir, replaced_paths),
@@ -129,6 +133,19 @@ impl FileSummary {
             outdated_warning: outdated_warning(directory, batch, history),
             repetition_warning: repetition_warning(batch, history),
         }
+    }
+
+    /// Adds a note if any of the jobs that have reused tasks declares no files.
+    #[must_use]
+    pub fn with_reused_jobs<'j>(self, batch: &Batch, jobs: impl Iterator<Item = &'j JobId>) -> Self {
+        let jobs = jobs.map(|job| &batch.jobs[job.0 as usize]).filter(|job| job.is_command() && !job.has_files());
+        let names: Vec<Vec<u8>> = jobs.map(|job| format!("'{}'", job.name).into_bytes()).collect();
+        let note = format!(
+            "Titan cannot see what the reused tasks of {} read, apart from the files that their commands name\n  \
+             hint: declare their files with inputs and outputs or with sync = true, or set reuse = false",
+            format_path_list(&names)
+        );
+        Self { undeclared_reuse_note: (!names.is_empty()).then_some(note), ..self }
     }
 
     /// Returns warnings about files that may not be what the user expects, followed by
@@ -142,6 +159,7 @@ impl FileSummary {
             .iter()
             .chain(&self.repetition_warning)
             .chain(&self.old_file_warnings)
+            .chain(&self.undeclared_reuse_note)
             .cloned()
             .chain(self.local_warnings())
             .chain(pod_warning)

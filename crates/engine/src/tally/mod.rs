@@ -217,6 +217,7 @@ impl BatchTally {
             | Notification::StrayProcesses { .. }
             | Notification::CheckpointSaved { .. }
             | Notification::HostWarning { .. }
+            | Notification::RerunExplained { .. }
             | Notification::ProtocolMessage { .. } => {}
         }
     }

@@ -8,7 +8,7 @@ use titan_spec::batch::Batch;
 /// Maximum number of warnings of each kind.
 const MAX_WARNINGS: usize = 10;
 
-pub(super) fn warnings(OldFiles { inputs, axes }: &OldFiles, batch: &Batch) -> Vec<String> {
+pub(super) fn warnings(OldFiles { inputs, axes, deletable }: &OldFiles, batch: &Batch) -> Vec<String> {
     let job = |id: &JobId| &batch.jobs[id.0 as usize];
     let axis_warnings = axes.iter().take(MAX_WARNINGS).map(|((reader, producer), paths)| {
         format!(
@@ -25,14 +25,15 @@ pub(super) fn warnings(OldFiles { inputs, axes }: &OldFiles, batch: &Batch) -> V
             job(waiting).dependencies.iter().any(|dependency| dependency.job == *other)
         };
         let has_job_input = job(reader).sync.is_none() && job(reader).input_jobs().any(|other| other == *producer);
+        let or_delete = if deletable.contains(&(*reader, *producer)) { ", or delete them" } else { "" };
         let fix = if reader == producer || has_job_input || waits_for(producer, reader) {
-            "delete them, or keep inputs and outputs apart".to_owned()
+            format!("keep inputs and outputs apart{or_delete}")
         } else if job(reader).sync.is_none() {
             format!("to get only this run's files, use inputs = [{{ job = \"{name}\" }}] instead of their paths")
         } else if waits_for(reader, producer) {
-            "delete them, or add the outputs to 'exclude'".to_owned()
+            format!("add the outputs to 'exclude'{or_delete}")
         } else {
-            format!("add after = [\"{name}\"], or delete them")
+            format!("add after = [\"{name}\"]{or_delete}")
         };
         format!(
             "warning: '{}' got files like the outputs of '{name}' that no task it waited for had produced, so they may \

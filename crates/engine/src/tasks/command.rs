@@ -8,7 +8,7 @@ use std::sync::{Arc, OnceLock};
 use titan_config::values::split::InputChunk;
 use titan_project::files::TaskFiles;
 use titan_project::files::chunk::{ChunkPosition, TaskChunk};
-use titan_project::files::provenance::NamedPaths;
+use titan_project::files::named::NamedPaths;
 use titan_project::reuse::TaskSignature;
 use titan_proto::command::{CheckpointConfig, CommandArg, CommandTask, Secret};
 use titan_proto::message::TaskPayload;

@@ -4,14 +4,16 @@ use std::borrow::Cow;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
-use titan_manager::journal::{CommittedContent, RecoveredState};
+use titan_manager::journal::RecoveredState;
 use titan_project::files::implied_dirs::ImpliedDirectories;
-use titan_project::files::{SharedVersionIndex, VersionLocation, listing};
+use titan_project::files::view::InputView;
+use titan_project::files::{OutputVersion, SharedVersionIndex, TaskFiles, listing};
 use titan_proto::id::{JobId, TaskId};
-use titan_spec::batch::{Batch, InputSpec, Job, StdinSpec};
+use titan_spec::batch::{Batch, InputSpec, Job, JobValues, StdinSpec, TaskArray};
 use titan_spec::order::TaskOrder;
 use titan_spec::paths::path_from_bytes;
 
+use super::spec::required_services;
 use super::{TaskError, command};
 
 /// The input files of a set of tasks.
@@ -29,7 +31,10 @@ pub struct RequiredInputs {
 /// values of all these tasks must be in the journal.
 pub fn for_unfinished_tasks(batch: &Batch, recovered: &mut RecoveredState) -> RequiredInputs {
     let mut collector = InputCollector::new(&batch.root);
-    collector.add_upstream_outputs(batch, recovered);
+    let group_size = |index: usize| recovered.job_display_info.get(index).map_or(1, |job| job.group_size);
+    let order =
+        TaskOrder::new(batch.jobs.iter().enumerate().map(|(index, job)| (job, group_size(index))), &recovered.rows);
+    let versions = SharedVersionIndex::restore(order, recovered);
     for (job, id) in batch.jobs.iter().zip((0..).map(JobId)) {
         for task in (0..recovered.count_tasks_with_values(id)).map(|index| TaskId { job: id, index }) {
             if let Some(values) = recovered.take_values(task).filter(|_| !recovered.is_reported(task)) {
@@ -37,17 +42,52 @@ pub fn for_unfinished_tasks(batch: &Batch, recovered: &mut RecoveredState) -> Re
             }
         }
         // Also cover the values that the user has added, but that have not become tasks yet.
-        recovered
-            .controls
-            .pending_values()
-            .zip(recovered.count_tasks_with_values(id)..)
-            .for_each(|(values, index)| collector.add_task(job, values, index));
-        for (index, values) in (0..).zip(recovered.rows.get(id).unwrap_or_default()) {
+        for (values, index) in recovered.controls.pending_values().zip(recovered.count_tasks_with_values(id)..) {
             collector.add_task(job, values, index);
         }
-        collector.add_array(job);
+        let array = match (&job.values, recovered.rows.get(id)) {
+            (JobValues::Array(array), _) => Cow::Borrowed(array),
+            (_, Some(rows)) => Cow::Owned(TaskArray::from_rows(rows.to_vec())),
+            (JobValues::Deferred(_), None) => {
+                collector.add_array(job);
+                // Rows that are not known yet can name the outputs of any predecessor.
+                let versions = versions.lock();
+                let outputs = versions.order.ancestors(id).keys().flat_map(|job| versions.versions_of_job(*job));
+                collector.add_outputs(outputs.map(|(path, version)| (version.committed_path(path), version)));
+                continue;
+            }
+            _ => continue,
+        };
+        for index in (0..array.count() as u32)
+            .filter(|index| job.is_command() && may_run(batch, recovered, TaskId { job: id, index: *index }))
+        {
+            let files = collector.add_task(job, &array.values(index), array.position(index));
+            let view = InputView::for_task(TaskId { job: id, index }, &files, &versions.lock());
+            // An inherited symlink is read from the version store.
+            collector.add_outputs(view.inherited_versions().filter(|(_, version)| !version.content.is_symlink()));
+            collector
+                .inputs
+                .files
+                .extend(view.followed_symlinks().map(|path| batch.root.join(path)).filter(|path| path.exists()));
+        }
     }
     collector.inputs
+}
+
+/// Returns the jobs of a batch file that may still run a task.
+pub fn unfinished_jobs(batch: &Batch, recovered: &RecoveredState) -> BTreeSet<JobId> {
+    let is_unfinished = |job: &JobId| {
+        !recovered.is_closed(*job)
+            || (0..recovered.task_count(*job)).any(|index| may_run(batch, recovered, TaskId { job: *job, index }))
+    };
+    (0..batch.jobs.len() as u32).map(JobId).filter(is_unfinished).collect()
+}
+
+/// Even a completed task runs again if it is a service, or if a stateful service that it uses loses its state.
+fn may_run(batch: &Batch, recovered: &RecoveredState, task: TaskId) -> bool {
+    let job = &batch.jobs[task.job.0 as usize];
+    let is_stateful = |job: &Job| job.service.as_ref().is_some_and(|service| service.is_stateful);
+    !recovered.has_finished(task) || job.service.is_some() || required_services(batch, job).any(is_stateful)
 }
 
 /// Returns the files that the tasks for newly added values need. `first_index` is the index of the first new task.
@@ -86,39 +126,11 @@ impl<'a> InputCollector<'a> {
         Self { root, inputs: RequiredInputs::default() }
     }
 
-    /// Adds the output files that finished tasks have already written, and that later tasks may receive without
-    /// declaring their paths.
-    fn add_upstream_outputs(&mut self, batch: &Batch, recovered: &RecoveredState) {
-        let mut referenced_jobs: BTreeSet<JobId> = batch.jobs.iter().flat_map(Job::input_jobs).collect();
-        for job in batch.jobs.iter().filter(|job| job.values.is_deferred()) {
-            // Rows that are not known yet can name the outputs of any predecessor.
-            let last_upstream = job.dependencies.iter().map(|dependency| dependency.job.0).max();
-            referenced_jobs.extend(last_upstream.into_iter().flat_map(|last| 0..=last).map(JobId));
-        }
-        let outputs_become_shared_inputs = batch.has_downstream_shared_inputs();
-        let committed_versions = SharedVersionIndex::restore(TaskOrder::default(), recovered);
-        for job in batch.jobs_with_consumed_outputs() {
-            let versions = committed_versions.lock();
-            let required_versions =
-                versions.versions_of_job(job).filter(|(_, version)| match (version.content, &version.location) {
-                    (
-                        CommittedContent::Directory | CommittedContent::UnchangedDirectory | CommittedContent::Deleted,
-                        _,
-                    )
-                    | (_, VersionLocation::Blocked | VersionLocation::InCacheDirectory) => false,
-                    (CommittedContent::Symlink(_) | CommittedContent::UnchangedSymlink(_), _) => {
-                        referenced_jobs.contains(&job)
-                    }
-                    (_, location) => {
-                        outputs_become_shared_inputs
-                            || referenced_jobs.contains(&job)
-                            || *location != VersionLocation::AtOriginalPath
-                    }
-                });
-            let paths =
-                required_versions.map(|(path, version)| self.root.join(path_from_bytes(version.committed_path(path))));
-            self.inputs.files.extend(paths.filter(|path| path.exists()));
-        }
+    /// Adds output files that finished tasks have written to the project, each given with its path.
+    fn add_outputs<'v>(&mut self, versions: impl Iterator<Item = (&'v [u8], &'v OutputVersion)>) {
+        let files = versions.filter(|(_, version)| version.content.blob().is_some() && version.is_in_project());
+        let paths = files.map(|(path, _)| self.root.join(path_from_bytes(path)));
+        self.inputs.files.extend(paths.filter(|path| path.exists()));
     }
 
     /// Adds the input files of all tasks of a job, if the job is an array, as far as they are known at the start.
@@ -138,10 +150,10 @@ impl<'a> InputCollector<'a> {
         }
     }
 
-    /// Adds the input files of the task at this 0-based position in its job.
-    fn add_task(&mut self, job: &Job, values: &[Vec<u8>], position: u32) {
+    /// Adds the input files of the task at this 0-based position in its job, and returns its declared files.
+    fn add_task(&mut self, job: &Job, values: &[Vec<u8>], position: u32) -> TaskFiles {
         if !job.is_command() {
-            return;
+            return TaskFiles::default();
         }
         let task_files = command::task_files(job, values, u64::from(position) + 1, job.has_files()).unwrap_or_default();
         for path in ImpliedDirectories::for_outputs(&task_files.outputs).local_paths(self.root) {
@@ -149,12 +161,16 @@ impl<'a> InputCollector<'a> {
                 self.inputs.output_directories.insert(path);
             }
         }
-        let split_file_path =
-            task_files.chunk.filter(|_| job.stdin != StdinSpec::PipeChunk).map(|chunk| self.root.join(chunk.path));
+        let split_file_path = task_files
+            .chunk
+            .as_ref()
+            .filter(|_| job.stdin != StdinSpec::PipeChunk)
+            .map(|chunk| self.root.join(&chunk.path));
         let expand_input = |input| listing::resolve_inputs(self.root, std::slice::from_ref(input)).unwrap_or_default();
         for path in split_file_path.into_iter().chain(task_files.inputs.iter().flat_map(expand_input)) {
             let target_set = if path.exists() { &mut self.inputs.files } else { &mut self.inputs.missing };
             target_set.insert(path);
         }
+        task_files
     }
 }

@@ -10,9 +10,9 @@ use kernels::{Kernel, KernelPlan, OutputKind, OutputSpec, PlanRequest};
 use titan_config::Error;
 use titan_config::templates::Template;
 use titan_config::toml_file::normalize_integer;
-use titan_manager::journal::TaskFingerprint;
+use titan_manager::journal::{SignaturePart, WorkdirKind};
 use titan_project::files::TaskFiles;
-use titan_project::reuse::{TaskSignature, short_hash};
+use titan_project::reuse::TaskSignature;
 use titan_proto::id::JobId;
 use titan_proto::message::{JobPayload, TaskPayload};
 use titan_spec::batch::job::OutputTarget;
@@ -244,13 +244,11 @@ impl JobTasks for KernelArray {
         let kernel = ("kernel", self.kernel.name(), kernels::VERSION);
         let part = (index % self.tasks_per_run, output_path);
         let identity = hash_identity(&(kernel, plan.params(), self.tasks_per_run, part));
-        let fingerprint = TaskFingerprint {
-            key: short_hash(hash_identity(&part)),
-            command: short_hash(identity) as u32,
-            ..TaskFingerprint::default()
-        };
         // A kernel reads nothing, so no dependency affects its result.
-        Some(TaskSignature::new(identity, fingerprint, self.upstream_jobs.clone()))
+        let mut signature =
+            TaskSignature::new(hash_identity(&part), WorkdirKind::Scratch, self.upstream_jobs.clone(), identity);
+        signature.add(SignaturePart::Command, identity);
+        Some(signature)
     }
 
     fn files(&self, index: u32) -> Result<TaskFiles, TaskError> {

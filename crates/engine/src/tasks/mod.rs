@@ -35,7 +35,7 @@ use std::sync::Arc;
 use serde::Serialize;
 use titan_config::values::split::InputChunk;
 use titan_config::{Diagnostic, Error};
-use titan_project::files::provenance::NamedPaths;
+use titan_project::files::named::NamedPaths;
 use titan_project::files::{InputError, TaskFiles};
 use titan_project::reuse::TaskSignature;
 use titan_proto::codec;

@@ -7,17 +7,18 @@ use std::path::{Path, PathBuf};
 
 use titan_config::cluster::Reach;
 use titan_config::templates::shell::words::{named_paths, substitute_variables};
-use titan_manager::journal::TaskFingerprint;
-use titan_project::files::provenance::NamedPaths;
-use titan_project::reuse::{TaskSignature, short_hash};
-use titan_proto::files::{BlobId, escape_glob};
+use titan_manager::journal::{SignaturePart, WorkdirKind};
+use titan_project::files::named::NamedPaths;
+use titan_project::reuse::TaskSignature;
+use titan_proto::command::TaskWorkdir;
+use titan_proto::files::{BlobId, escape_glob, has_glob};
 use titan_proto::id::JobId;
 use titan_spec::batch::job::expand_command;
-use titan_spec::batch::{Batch, Job, JobValues, StdinSpec};
+use titan_spec::batch::{Batch, Job, JobValues, RunSpec, StdinSpec, Workdir};
 use titan_spec::paths::{path_from_bytes, path_to_bytes};
 
 use super::command::CommandTasks;
-use super::spec::required_services;
+use super::spec::{required_services, workdir};
 use super::{JobTasks, hash_identity};
 
 /// The variables that a task's shell sets itself.
@@ -30,15 +31,17 @@ const TASK_NUMBER_VARIABLE: &[u8] = b"TITAN_TASK_ID";
 pub(super) struct Signer {
     /// False if the job is a service, or uses one whose behavior can change although its definition does not.
     is_reusable: bool,
-    /// Hash of the services that the tasks use, if there are any.
-    services_hash: Option<BlobId>,
+    /// The name and hash of each service that the tasks use.
+    services: Vec<(String, BlobId)>,
+    /// What batch format 5 has instead.
+    legacy_services_hash: Option<BlobId>,
+    workdir: WorkdirKind,
     /// The jobs whose outputs every task receives.
     producers: BTreeSet<JobId>,
     /// The values that the cluster file gives each variable.
     host_variables: BTreeMap<Vec<u8>, BTreeSet<Vec<u8>>>,
     /// Whether tasks can run on this machine, where they inherit Titan's environment.
     has_local_host: bool,
-    root: PathBuf,
     /// The project directory, escaped for a glob.
     root_pattern: PathBuf,
 }
@@ -66,11 +69,16 @@ impl Signer {
         }
         Self {
             is_reusable: job.service.is_none() && services.iter().copied().all(is_determined_by_definition),
-            services_hash: (!services.is_empty()).then(|| hash_identity(&services)),
+            services: services.iter().map(|service| (service.name.clone(), hash_service(service))).collect(),
+            legacy_services_hash: (!services.is_empty()).then(|| hash_identity(&services)),
+            workdir: match workdir(batch, job) {
+                TaskWorkdir::Path(_) => WorkdirKind::Project,
+                TaskWorkdir::Inherited => WorkdirKind::Host,
+                TaskWorkdir::Scratch => WorkdirKind::Scratch,
+            },
             producers,
             host_variables,
             has_local_host: batch.cluster.hosts.iter().any(|host| host.reach == Reach::Local),
-            root: batch.root.clone(),
             root_pattern: path_from_bytes(&escape_glob(path_to_bytes(&batch.root))).to_owned(),
         }
     }
@@ -88,25 +96,36 @@ impl Signer {
         let env = tasks.env(&values, number, true);
         let (workdir, stdin) = (tasks.workdir(&values, number), tasks.stdin(&values, number));
         let variables = self.named_variables(job, args.iter().map(|arg| &arg.text).chain(&job.setup), number);
-        let fingerprint = TaskFingerprint {
-            key: short_hash(if outputs.iter().all(|(pattern, _)| pattern.is_glob) {
-                hash_identity(&values)
-            } else {
-                hash_identity(&outputs)
-            }),
-            command: short_hash(hash_identity(&(&args, &workdir, &stdin, &job.setup, &job.interpreter))) as u32,
-            environment: short_hash(hash_identity(&(&env, &variables, self.services_hash))) as u32,
-            files: 0,
-        };
-        // Without the optional parts, a task has the identity that earlier releases gave it.
-        let mut identity = hash_identity(&("command", args, env, workdir, stdin, &job.setup, outputs));
+        let has_named_output = outputs.iter().any(|(pattern, _)| !pattern.is_glob);
+        let key = if has_named_output { hash_identity(&outputs) } else { hash_identity(&values) };
+
+        let mut legacy = hash_identity(&("command", &args, &env, &workdir, &stdin, &job.setup, &outputs));
         if let Some(interpreter) = &job.interpreter {
-            identity = hash_identity(&(identity, interpreter));
+            legacy = hash_identity(&(legacy, interpreter));
         }
-        for part in self.services_hash.into_iter().chain((!variables.is_empty()).then(|| hash_identity(&variables))) {
-            identity = hash_identity(&(identity, part));
+        for part in
+            self.legacy_services_hash.into_iter().chain((!variables.is_empty()).then(|| hash_identity(&variables)))
+        {
+            legacy = hash_identity(&(legacy, part));
         }
-        Some(TaskSignature::new(identity, fingerprint, self.producers.clone()))
+
+        let mut signature = TaskSignature::new(key, self.workdir, self.producers.clone(), legacy);
+        // `workdir` may start with the project directory, which must not count.
+        let written_workdir =
+            if let Workdir::Path(dir) = &job.workdir { Some(dir.expand_text(&values, number)) } else { None };
+        signature
+            .add(SignaturePart::Command, hash_identity(&(args, written_workdir, stdin, &job.setup, &job.interpreter)));
+        signature.add(SignaturePart::Outputs, hash_identity(&outputs));
+        for (name, value) in env {
+            signature.add(SignaturePart::Variable(name), hash_identity(&value));
+        }
+        for (name, value) in variables {
+            signature.add(SignaturePart::Variable(name), BlobId::of(value));
+        }
+        for (name, hash) in &self.services {
+            signature.add(SignaturePart::Service(name.clone()), *hash);
+        }
+        Some(signature)
     }
 
     /// Returns the names and values of the inherited variables that occur as words in `scripts`, in any language.
@@ -137,38 +156,60 @@ impl Signer {
     pub(super) fn named_paths(&self, tasks: &CommandTasks, index: u32) -> NamedPaths {
         let job = &tasks.job;
         let (values, number) = (tasks.values(index), tasks.number(index));
-        let args = expand_command(&job.run, None, &values, number).into_iter().map(|arg| arg.text);
-        let env = job.env.iter().map(|variable| variable.value.expand_text(&values, number));
-        let texts: Vec<Vec<u8>> = args.chain(env).chain(tasks.stdin(&values, number)).collect();
+        let shell = job.interpreter.as_ref().map_or("sh", |interpreter| file_name(&interpreter.program));
+        let as_command = |script: Vec<u8>| vec![shell.into(), b"-c".to_vec(), script];
+        let mut texts = match &job.run {
+            RunSpec::Shell(script) => as_command(script.expand(&values, number).text),
+            run => expand_command(run, None, &values, number).into_iter().map(|arg| arg.text).collect(),
+        };
+        texts.extend(job.env.iter().map(|variable| variable.value.expand_text(&values, number)));
+        texts.extend(tasks.stdin(&values, number));
         let local_dir = self.has_local_host.then(|| self.root_pattern.clone());
         let workdir = match tasks.workdir(&values, number) {
-            Some(dir) => Some(path_from_bytes(&escape_glob(&dir)).to_owned()),
-            None => local_dir.clone().filter(|_| !tasks.runs_in_scratch),
+            Some(dir) => Some(path_from_bytes(&escape_glob(&dir)).to_owned()).filter(|dir| dir.is_absolute()),
+            None if tasks.runs_in_scratch => None,
+            None => local_dir.clone(),
         };
         let variable = |name: &[u8]| match job.env.iter().rfind(|variable| variable.name == name) {
             Some(variable) => Some(variable.value.expand_text(&values, number)),
             None => self.local_value(name),
         };
         let mut paths = NamedPaths::default();
-        for (texts, dir) in [(&texts[..], workdir), (job.setup.as_slice(), local_dir)] {
+        for (texts, dir) in [(texts, workdir), (job.setup.clone().map(as_command).unwrap_or_default(), local_dir)] {
             let texts: Vec<Vec<u8>> = texts.iter().map(|text| substitute_variables(text, &variable)).collect();
-            let root = path_to_bytes(&self.root);
-            if job.sync.is_none()
-                && dir.is_none()
-                && !texts.iter().any(|text| text.windows(root.len()).any(|part| part == root))
-            {
+            if job.sync.is_none() && dir.is_none() && !texts.iter().any(|text| text.contains(&b'/')) {
                 continue;
             }
-            for word in named_paths(texts.iter().map(Vec::as_slice)) {
+            for word in named_paths(&texts) {
                 let word = path_from_bytes(&word);
-                if job.sync.is_some() && word.is_relative() {
+                if word.is_absolute() {
+                    paths.local.extend(self.local_pattern(word, /* is_relative */ false));
+                } else if job.sync.is_some() {
                     paths.in_copy.extend(self.relative_to_project(&self.root_pattern.join(word)));
-                } else if dir.is_some() || word.is_absolute() {
-                    paths.in_project.extend(self.relative_to_project(&dir.clone().unwrap_or_default().join(word)));
+                } else if let Some(dir) = &dir {
+                    paths.local.extend(self.local_pattern(&dir.join(word), dir.starts_with(&self.root_pattern)));
                 }
             }
         }
         paths
+    }
+
+    /// Spells an absolute pattern so that it stays the same when the project moves. `is_relative` is true if the files
+    /// move with the project even if they are outside it.
+    fn local_pattern(&self, pattern: &Path, is_relative: bool) -> Option<Vec<u8>> {
+        let pattern = titan_fs::normalize(pattern);
+        if pattern.starts_with(&self.root_pattern) {
+            return self.relative_to_project(&pattern);
+        }
+        if !is_relative {
+            // A wildcard in the root directory is more likely a regular expression or a comment.
+            let first_name = pattern.components().nth(1)?.as_os_str().as_bytes();
+            return (!has_glob(first_name)).then(|| path_to_bytes(&pattern).to_vec());
+        }
+        let mut ancestors = self.root_pattern.ancestors().enumerate();
+        let (depth, rest) =
+            ancestors.find_map(|(depth, ancestor)| Some((depth, pattern.strip_prefix(ancestor).ok()?)))?;
+        Some([&b"../".repeat(depth)[..], path_to_bytes(rest)].concat())
     }
 
     /// Returns `None` if `pattern` is not below the project directory.
@@ -176,6 +217,15 @@ impl Signer {
         let relative = path_to_bytes(titan_fs::normalize(pattern).strip_prefix(&self.root_pattern).ok()?).to_vec();
         (!relative.is_empty()).then_some(relative)
     }
+}
+
+fn file_name(path: &str) -> &str {
+    path.rsplit('/').next().unwrap_or(path)
+}
+
+/// Omits the dependencies, whose IDs change if other jobs are added or left out.
+fn hash_service(service: &Job) -> BlobId {
+    hash_identity(&Job { dependencies: Vec::new(), ..service.clone() })
 }
 
 /// Returns true if a service's behavior depends only on its entry in the batch file, not on state or input files.

@@ -8,6 +8,7 @@ use titan_proto::id::{AttemptId, Epoch, JobId, TaskId};
 use titan_proto::message::RetainedFiles;
 
 use super::rows::RowChunk;
+use super::signature::{NamedFilesCheck, ResultOrigin, StoredSignature};
 use crate::control::RequestId;
 use crate::effect::{BatchCompletion, FinishReason, ManagerRecord};
 use crate::event::HostId;
@@ -37,7 +38,7 @@ pub enum JournalEntry {
     Manager { record: ManagerRecord, at_ms: u64 },
     /// The parameter values of a task were read from their source.
     ValuesRead { task: TaskId, values: Vec<Vec<u8>> },
-    /// The hash of a task's command, inputs and declared outputs.
+    /// The hash of a task's command, inputs and declared outputs. Formats up to 5 have it for [`Self::TaskSigned`].
     TaskIdentified { task: TaskId, identity: TaskIdentity },
     /// A task will run again, because its result was lost before it was reported.
     Reopened { task: TaskId },
@@ -79,6 +80,14 @@ pub enum JournalEntry {
     RowsRead(RowChunk),
     /// Accompanies [`JournalEntry::TaskIdentified`]. If the task is reused, `ran_at_ms` is when its result was made.
     TaskFingerprinted { task: TaskId, fingerprint: TaskFingerprint, ran_at_ms: Option<u64> },
+    /// An attempt of a task starts with this signature, or is reused with it.
+    TaskSigned { task: TaskId, signature: Box<StoredSignature> },
+    /// A task does not run, because an earlier result is used.
+    TaskReused { task: TaskId, origin: Box<ResultOrigin> },
+    /// Omitted if the task's command names no local file.
+    NamedFilesChecked { task: TaskId, check: NamedFilesCheck },
+    /// The files and notes that were journaled for a completed task are void, because its result is committed again.
+    OutputsWithdrawn { task: TaskId },
 }
 
 /// An annotation on one of a task's output paths.
@@ -121,6 +130,8 @@ pub enum OutputNoteKind {
     /// dependencies: dependent tasks receive files from a store that holds one copy per content, and therefore cannot
     /// preserve the attributes of each version.
     Attributes(FileAttributes),
+    /// The file is a temporary output that has been removed from the project, or was never written there.
+    Absent,
 }
 
 /// The metadata of a file version.
@@ -357,7 +368,15 @@ impl JournalEntry {
                     ..
                 }
         );
-        let requires_format_6 = matches!(self, Self::Manager { record: ManagerRecord::MemoryRaised { .. }, .. });
+        let requires_format_6 = matches!(
+            self,
+            Self::Manager { record: ManagerRecord::MemoryRaised { .. }, .. }
+                | Self::TaskSigned { .. }
+                | Self::TaskReused { .. }
+                | Self::NamedFilesChecked { .. }
+                | Self::OutputsWithdrawn { .. }
+                | Self::Output(OutputNote { kind: OutputNoteKind::Absent, .. })
+        );
         (format >= 4 || !requires_format_4)
             && (format >= 5 || !requires_format_5)
             && (format >= 6 || !requires_format_6)
@@ -399,7 +418,7 @@ impl TaskIdentity {
     }
 }
 
-/// Short hashes of the parts of a [`TaskIdentity`]. They only explain why a task is not reused.
+/// Short hashes of the parts of a [`TaskIdentity`], as batch format 5 stores them.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TaskFingerprint {
     /// Recognizes the task after a change: the paths of its outputs, or else its values.

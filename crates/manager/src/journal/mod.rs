@@ -8,12 +8,14 @@
 //! - [`entry`]: the entry types.
 //! - [`recovered`]: the state of a batch, rebuilt from its entries.
 //! - [`rows`]: the rows of jobs that fan out at run time.
+//! - [`signature`]: what a later batch needs to reuse a task's result.
 //! - [`durability_gate`]: delays the manager's effects until the preceding entries are durable.
 
 pub mod durability_gate;
 pub mod entry;
 pub mod recovered;
 pub mod rows;
+pub mod signature;
 
 use std::io;
 use std::sync::Arc;
@@ -28,6 +30,7 @@ pub use entry::{
 };
 pub use recovered::RecoveredState;
 pub use rows::{JournaledRows, RowChunk};
+pub use signature::{BatchKey, NamedFilesCheck, PartList, ResultOrigin, SignaturePart, StoredSignature, WorkdirKind};
 pub use titan_wal::WalStorage;
 
 const FORMAT: WalFormat = WalFormat { magic: *b"TITANJNL", version: 2, max_payload_bytes: codec::MAX_MESSAGE_BYTES };

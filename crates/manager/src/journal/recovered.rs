@@ -94,6 +94,8 @@ pub struct RecoveredState {
     pub output_notes: BTreeMap<TaskId, Vec<OutputNote>>,
     /// Files that tasks had committed before they were reopened or committed again.
     pub withdrawn_files: Vec<CommittedFile>,
+    /// For each reused task, when its result was made, in Unix milliseconds.
+    pub reused_tasks: BTreeMap<TaskId, u64>,
     /// The rows of the jobs that have fanned out.
     pub rows: JournaledRows,
     host_counts: BTreeMap<HostId, HostCounts>,
@@ -254,9 +256,13 @@ impl RecoveredState {
                     }
                 }
             }
+            JournalEntry::TaskSigned { task, .. } => drop(self.reused_tasks.remove(&task)),
+            JournalEntry::TaskReused { task, origin } => drop(self.reused_tasks.insert(task, origin.ran_at_ms)),
             JournalEntry::TaskIdentified { .. }
             | JournalEntry::TaskFingerprinted { .. }
+            | JournalEntry::NamedFilesChecked { .. }
             | JournalEntry::MoreJobs(_) => {}
+            JournalEntry::OutputsWithdrawn { task } => self.withdraw_files(task),
             JournalEntry::Reopened { task } => self.reopen(task),
             JournalEntry::FilesCommitted { task, files } => self.committed_files.entry(task).or_default().extend(files),
             JournalEntry::TaskReported { task } => {
@@ -414,6 +420,7 @@ impl RecoveredState {
     pub fn reopen(&mut self, task: TaskId) {
         self.task_mut(task).state = RecoveredTaskState::Unfinished;
         self.withdraw_files(task);
+        self.reused_tasks.remove(&task);
         self.schedule.reopen_services();
     }
 

@@ -7,8 +7,8 @@ use std::os::fd::{AsRawFd, BorrowedFd};
 use std::path::{Path, PathBuf};
 
 use rustix::fs::{
-    Advice, FallocateFlags, MemfdFlags, Mode, OFlags, fadvise, fallocate, ioctl_ficlone, memfd_create, sendfile,
-    statfs, syncfs,
+    Advice, AtFlags, CWD, FallocateFlags, MemfdFlags, Mode, OFlags, StatxFlags, fadvise, fallocate, ioctl_ficlone,
+    memfd_create, sendfile, statfs, statx, syncfs,
 };
 use rustix::io::Errno;
 
@@ -53,6 +53,14 @@ pub fn storage_medium(path: &Path) -> StorageMedium {
         Ok(0xef53 | 0x5846_5342 | 0x9123_683e | 0x2fc1_2fc1 | 0xf2f5_2010 | 0x794c_7630) => StorageMedium::LocalDisk,
         _ => StorageMedium::Other,
     }
+}
+
+/// Returns when a file or directory was created, in Unix milliseconds, if its file system records that.
+pub fn created_at_ms(path: &Path) -> Option<u64> {
+    let status = statx(CWD, path, AtFlags::empty(), StatxFlags::BTIME).ok()?;
+    let seconds = u64::try_from(status.stx_btime.tv_sec).ok()?;
+    let is_known = StatxFlags::from_bits_truncate(status.stx_mask).contains(StatxFlags::BTIME);
+    is_known.then(|| seconds.saturating_mul(1_000).saturating_add(u64::from(status.stx_btime.tv_nsec / 1_000_000)))
 }
 
 /// Returns true if any process is known to have this regular file open for writing.

@@ -48,6 +48,12 @@ pub fn has_writer(path: &Path) -> bool {
     })
 }
 
+/// Returns when a file or directory was created, in Unix milliseconds, if its file system records that.
+pub fn created_at_ms(path: &Path) -> Option<u64> {
+    let since_epoch = path.metadata().ok()?.created().ok()?.duration_since(std::time::UNIX_EPOCH).ok()?;
+    since_epoch.as_millis().try_into().ok()
+}
+
 /// Returns the file mode creation mask.
 ///
 /// The mask is derived from the mode of a new file, because `umask(2)` would temporarily change it for all threads.

@@ -11,6 +11,7 @@
 //! - `unpack`: turns a command's result into a [`ChangeSet`].
 //! - `conflicts`: decides what happens to a file whose destination already exists.
 //! - `modes`: computes the permissions of outputs.
+//! - `temporary`: removes temporary outputs.
 //! - `backup`: saves the files that are replaced.
 //! - `replace`: renames a file into place, unless the destination is edited concurrently.
 
@@ -18,6 +19,7 @@ mod backup;
 mod conflicts;
 mod modes;
 mod replace;
+mod temporary;
 #[cfg(test)]
 mod tests;
 mod unpack;
@@ -46,7 +48,7 @@ use titan_store::versions;
 
 use crate::files::contents::content_at;
 use crate::files::{SharedVersionIndex, TaskFiles, listing};
-use crate::reuse::{ReusedFile, ReusedResult};
+use crate::reuse::{OutputState, ReusedFile, ReusedResult};
 use backup::{OutputBackups, ReplacedFile};
 use conflicts::{CommitDecision, ConflictResolver, PlannedDecision, TaskInputVersion};
 use modes::ModeChange;
@@ -204,7 +206,7 @@ impl Committer {
         let caveats = reused_result.caveats.iter().cloned().chain(directory_caveats);
         let notes = caveats.map(|(path, caveat)| (path, OutputNoteKind::Caveat(caveat))).collect();
         let mut changes = ChangeSet { notes, ..ChangeSet::default() };
-        for &ReusedFile { ref file, attributes, ref restore_from } in &reused_result.files {
+        for &ReusedFile { ref file, attributes, ref state } in &reused_result.files {
             let local_path = path_from_bytes(&file.path).to_owned();
             let prefix_len = file.prefix_len;
             let content = file.content;
@@ -213,8 +215,12 @@ impl Committer {
             changes.notes.extend(
                 journaled_attributes.map(|attributes| (file.path.clone(), OutputNoteKind::Attributes(attributes))),
             );
-            let (Some(restore_from), Some(attributes)) = (restore_from, attributes) else {
-                self.store_version_for_successors(task, content, &destination)?;
+            let (OutputState::RestorableFrom(restore_from), Some(attributes)) = (state, attributes) else {
+                if *state == OutputState::Absent {
+                    changes.notes.push((file.path.clone(), OutputNoteKind::Absent));
+                } else {
+                    self.store_version_for_successors(task, content, &destination)?;
+                }
                 changes.journal_only_entries.push(file.clone());
                 continue;
             };
@@ -390,11 +396,8 @@ impl Committer {
     /// Makes a commit visible to later tasks and to the batch's final report. Returns the journal entries needed to
     /// recover the commit.
     pub fn publish(&self, task: TaskId, outcome: &CommitOutcome) -> Vec<JournalEntry> {
-        let mut versions = self.versions.lock();
-        let notes = outcome.notes.iter().cloned().map(|(path, kind)| OutputNote { task, path, kind });
-        let mut entries: Vec<JournalEntry> =
-            notes.filter(|note| versions.add_note(note)).map(JournalEntry::Output).collect();
-        versions.add_files(task, &outcome.files);
+        let mut entries = self.publish_notes(task, outcome.notes.clone());
+        self.versions.lock().add_files(task, &outcome.files);
         let mut chunk = Vec::new();
         let mut chunk_bytes = 0;
         for file in &outcome.files {
@@ -407,6 +410,13 @@ impl Committer {
         }
         entries.push(JournalEntry::FilesCommitted { task, files: chunk });
         entries
+    }
+
+    /// Like [`Self::publish`], for notes alone.
+    pub fn publish_notes(&self, task: TaskId, notes: Vec<(Vec<u8>, OutputNoteKind)>) -> Vec<JournalEntry> {
+        let mut versions = self.versions.lock();
+        let notes = notes.into_iter().map(|(path, kind)| OutputNote { task, path, kind });
+        notes.filter(|note| versions.add_note(note)).map(JournalEntry::Output).collect()
     }
 
     /// Publishes a commit and writes it to the journal.

@@ -14,6 +14,7 @@ use std::sync::{Arc, Mutex};
 use titan_config::paths;
 use titan_config::values::split::{InputChunk, SplitRules};
 use titan_platform::sync::lock;
+use titan_proto::codec;
 use titan_proto::command::STDIN_CHUNK_PATH;
 use titan_proto::files::{BlobId, ContentSource, FileEntry, FileEntryKind};
 use titan_spec::paths::FileVersion;
@@ -73,6 +74,17 @@ struct CachedSplit {
 }
 
 impl TaskChunk {
+    /// Returns a hash that identifies the chunk, given the hash of its whole file.
+    pub fn identity_in(&self, file_hash: BlobId) -> BlobId {
+        let position = match &self.position {
+            ChunkPosition::IndexInFile { index, chunk_count, rules } => codec::encode(&(index, chunk_count, rules)),
+            ChunkPosition::RangeInPipedInput(chunk) | ChunkPosition::RangeInFile(chunk, _) => {
+                codec::encode(&chunk.body)
+            }
+        };
+        BlobId::of_parts([&file_hash.0[..], &position.unwrap_or_default()])
+    }
+
     /// Builds a listing with two file entries, for the chunk's header and body. Performs blocking I/O.
     pub fn build_listing(
         &self,

@@ -23,6 +23,7 @@ use titan_store::hash::{hash_file, hash_open_file, symlink_content};
 use titan_store::versions::VersionStore;
 
 use super::InputError;
+use super::digest::FileDigest;
 use super::implied_dirs::is_occupied;
 use super::listing::{FileStamp, InputFile, InputFileKind};
 
@@ -40,9 +41,8 @@ pub struct InputListing {
     /// A hash of the paths and contents of the entries. For a local agent, it covers only the contents that were
     /// hashed; see [`InputHasher::needs_hash_for_reuse`].
     pub identity: BlobId,
-    /// Identities from earlier batches that `--reuse` accepts in place of `identity`. The current inputs differ from
-    /// those batches' inputs only by files that those batches wrote.
-    pub identity_aliases: Vec<BlobId>,
+    /// The path and digest of each input. Empty unless `--reuse` needs them.
+    pub digests: Vec<(Vec<u8>, FileDigest)>,
     /// The jobs whose outputs are among the entries.
     pub producers: BTreeSet<JobId>,
     /// The absolute paths of the files that are not a predecessor's version.
@@ -168,6 +168,13 @@ impl InputHasher {
                     )
                 }
             };
+            if self.needs_hash_for_reuse {
+                let content = match &kind {
+                    FileEntryKind::Symlink { target } => symlink_content(target),
+                    _ => blob.map_or(CommittedContent::Directory, CommittedContent::File),
+                };
+                builder.listing.digests.push((task_path.clone(), FileDigest::new(content, mode)));
+            }
             let entry = FileEntry { path: task_path, mode, mtime_ns, kind };
             if entry.kind == FileEntryKind::Directory && enclosing_dirs.contains(&entry.path) {
                 builder.listing.entries.push(entry);
@@ -178,7 +185,7 @@ impl InputHasher {
         Ok(builder.finish())
     }
 
-    pub(super) fn get_or_compute_hash(&self, path: &Path, stamp: FileStamp) -> Result<BlobId, InputError> {
+    pub(crate) fn get_or_compute_hash(&self, path: &Path, stamp: FileStamp) -> Result<BlobId, InputError> {
         if let Some(blob) = [&*self.batch_wide_hashes, &self.per_task_hashes]
             .iter()
             .find_map(|hashes| lock(hashes).get(&stamp).copied())
@@ -217,9 +224,10 @@ impl InputListing {
         self.entries.extend(self.implied_directories.drain(..).filter(is_needed));
     }
 
-    /// Mixes the identity of `other` into this listing's identity.
-    pub fn extend_identity(&mut self, other: &Self) {
-        self.identity = BlobId::of_parts([self.identity, other.identity]);
+    /// Mixes the identity of a chunk of the file at `path` into this listing's identity.
+    pub fn add_chunk_identity(&mut self, path: &[u8], chunk: BlobId) {
+        self.identity = BlobId::of_parts([self.identity, chunk]);
+        self.digests.push((path.to_vec(), FileDigest::new(CommittedContent::File(chunk), 0)));
     }
 }
 

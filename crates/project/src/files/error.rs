@@ -27,6 +27,8 @@ pub enum InputError {
          at run time, add their directory to the job's inputs"
     )]
     NotUploaded(String),
+    #[error("input '{0}' is a temporary output that no longer exists; run the batch file again with --reuse")]
+    AbsentTemporary(String),
     #[error("input '{0}' does not match any file")]
     UnmatchedGlob(String),
     #[error("input '{0}' is not a regular file, directory or symlink")]

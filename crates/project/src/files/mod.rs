@@ -9,11 +9,13 @@
 //! - `git`: finds git's tracked files and ignore files.
 //! - [`chunk`]: locates the part of a split file that a task reads from stdin.
 //! - [`contents`]: hashes input files, and reads ranges of them for upload.
+//! - [`digest`]: what `--reuse` compares of a file. [`named`]: observes the local files that a command names.
 //! - `version_index`: records which task wrote which version of each file.
 //! - [`view`]: selects the file versions that a task receives from the tasks that it depends on.
 //! - [`output_tree`]: presents a job's outputs to the axes that fan out over them.
 //! - [`provenance`]: finds the files that a task reads although no predecessor produced them. `output_catalog`: finds
 //!   whether a file could be an output. `old_inputs`: selects the files to warn about.
+//! - `temporary`: finds the temporary outputs that a task reads.
 //! - [`check`]: verifies that a host sends only the declared outputs.
 //! - `companions`: recognizes files that are valid only together, such as a database and its write-ahead log.
 //! - `report`: lists the outputs that may differ from those of running the tasks locally.
@@ -24,11 +26,13 @@ pub mod check;
 pub mod chunk;
 pub(crate) mod companions;
 pub mod contents;
+pub mod digest;
 mod emptied_dirs;
 mod error;
 mod git;
 pub mod implied_dirs;
 pub mod listing;
+pub mod named;
 mod old_inputs;
 pub mod output_catalog;
 pub mod output_tree;
@@ -36,6 +40,7 @@ pub mod project;
 pub mod provenance;
 mod report;
 mod stale;
+mod temporary;
 mod version_index;
 pub mod view;
 
@@ -45,7 +50,7 @@ pub use error::InputError;
 pub use old_inputs::OldFiles;
 pub use report::{OutputConflict, OutputReport};
 use titan_spec::paths::{DeclaredInput, DeclaredOutput};
-pub use version_index::{FileAuthor, SharedVersionIndex, VersionLocation};
+pub use version_index::{FileAuthor, OutputVersion, SharedVersionIndex, VersionLocation};
 
 /// The declared inputs and outputs of one task, or of all tasks of a job.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

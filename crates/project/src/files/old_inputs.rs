@@ -10,13 +10,16 @@ use titan_manager::journal::OutputCaveat;
 use titan_proto::files::{OutputPattern, parent_dirs};
 use titan_proto::id::JobId;
 use titan_spec::batch::file_query::{FileQuery, FileQueryKind};
-use titan_spec::batch::{AxisValues, InputSpec, Job};
+use titan_spec::batch::{AxisValues, Batch, InputSpec, Job};
+use titan_spec::order::DependencyScope;
 use titan_spec::paths::path_from_bytes;
 
 use super::output_catalog::{OutputCatalog, project_path};
 use super::provenance::has_undeclared_outputs;
 use super::version_index::VersionIndex;
 use super::view::matches_like_shell;
+use crate::reuse::record::Record;
+use crate::snapshot::SharedInputs;
 
 /// Each key is the job that has read some paths, and the job that produces such paths.
 #[derive(Debug, Default)]
@@ -25,11 +28,15 @@ pub struct OldFiles {
     pub inputs: BTreeMap<(JobId, JobId), Vec<Vec<u8>>>,
     /// The paths and patterns that axes were read from before a job wrote them.
     pub axes: BTreeMap<(JobId, JobId), Vec<Vec<u8>>>,
+    /// The keys of `inputs` whose files are all known to be unedited outputs, so that deleting them loses nothing.
+    pub deletable: BTreeSet<(JobId, JobId)>,
 }
 
 impl OldFiles {
-    pub(super) fn find(versions: &VersionIndex, jobs: &[Job], root: &Path) -> Self {
+    pub(super) fn find(versions: &VersionIndex, batch: &Batch, batch_dir: &Path) -> Self {
+        let Batch { jobs, root, .. } = batch;
         let mut old_files = Self::default();
+        let record = LazyCell::new(|| Record::of_batch(batch, batch_dir));
         let catalog = LazyCell::new(|| OutputCatalog::new(jobs, root));
         let undeclared_outputs = LazyCell::new(|| undeclared_outputs(versions, jobs));
         for ((caveat, path), task) in &versions.caveats {
@@ -50,6 +57,9 @@ impl OldFiles {
                 old_files.inputs.entry((task.job, *producer)).or_default().push(path.to_vec());
             }
         }
+        if jobs.iter().any(has_undeclared_outputs) && jobs.iter().any(|job| !job.dependencies.is_empty()) {
+            old_files.add_undeclared_leftovers(versions, batch, batch_dir, &record);
+        }
         for (id, job) in (0..).map(JobId).zip(jobs) {
             for query in &job.axis_files {
                 if let Some(producer) = find_axis_writer(versions, id, job, query, root) {
@@ -61,7 +71,37 @@ impl OldFiles {
             paths_by_jobs
                 .retain(|(reader, producer), _| ![reader, producer].iter().any(|job| jobs[job.0 as usize].accumulates));
         }
+        for (key, paths) in &mut old_files.inputs {
+            paths.sort();
+            paths.dedup();
+            if paths.iter().all(|path| record.is_unedited_output(root, path)) {
+                old_files.deletable.insert(*key);
+            }
+        }
         old_files
+    }
+
+    /// Adds the files in a copy of the project that a finished dependency without declared outputs has created in an
+    /// earlier run, but not in this one.
+    fn add_undeclared_leftovers(&mut self, versions: &VersionIndex, batch: &Batch, batch_dir: &Path, record: &Record) {
+        let jobs = || (0..).map(JobId).zip(&batch.jobs);
+        let ids: BTreeMap<&str, JobId> = jobs().map(|(id, job)| (job.name.as_str(), id)).collect();
+        let synced_paths = LazyCell::new(|| SharedInputs::read_all(batch_dir));
+        for (path, job_name) in record.undeclared_outputs() {
+            let Some(&producer) = ids.get(job_name) else { continue };
+            let has_run = |job: JobId| versions.versions_of_job(job).next().is_some();
+            let is_reader = |(id, job): &(JobId, &Job)| {
+                job.sync.is_some() && versions.order.ancestors(*id).get(&producer) == Some(&DependencyScope::AllTasks)
+            };
+            if versions.writers(&path.into()).next().is_none()
+                && has_run(producer)
+                && synced_paths.values().any(|inputs| inputs.get(path).is_some())
+                && let Some((reader, _)) = jobs().find(is_reader)
+                && record.is_unedited_output(&batch.root, path)
+            {
+                self.inputs.entry((reader, producer)).or_default().push(path.to_vec());
+            }
+        }
     }
 }
 

@@ -44,8 +44,12 @@ impl OutputCatalog {
         let components: Vec<&[u8]> = pattern.split(|byte| *byte == b'/').collect();
         let (literal, rest) = components.split_at(components.iter().take_while(|name| !has_glob(name)).count());
         let path = resolve_path(root, path_from_bytes(&unescape_glob(&literal.join(&b'/'))));
-        // Inputs are listed by their canonical paths.
-        for path in path.canonicalize().into_iter().chain([path]) {
+        // Inputs are listed by their canonical paths. An output that is a symlink to a file does not produce that file.
+        let canonical_path = match path.parent().zip(path.file_name()) {
+            Some((parent, name)) if !path.is_dir() => parent.canonicalize().map(|parent| parent.join(name)),
+            _ => path.canonicalize(),
+        };
+        for path in canonical_path.into_iter().chain([path]) {
             self.patterns.entry(project_path(root, &path)).or_default().insert((rest.join(&b'/'), job));
         }
     }

@@ -10,44 +10,25 @@ use std::sync::{Mutex, OnceLock};
 
 use titan_manager::journal::OutputCaveat;
 use titan_platform::sync::lock;
-use titan_proto::files::{BlobId, FileEntry, OutputPattern, has_glob, parent_dirs};
+use titan_proto::files::{BlobId, OutputPattern, has_glob, parent_dirs};
 use titan_proto::id::{JobId, TaskId};
 use titan_spec::batch::{Batch, Job};
-use titan_spec::glob::{self, LocalFiles};
 use titan_spec::order::DependencyScope;
-use titan_spec::paths::{DeclaredInput, path_from_bytes, path_to_bytes};
+use titan_spec::paths::{DeclaredInput, DeclaredOutput, path_from_bytes};
 
-use super::contents::{InputHasher, InputListing};
-use super::listing::{FileStamp, mtime_ns};
+use super::contents::InputListing;
+use super::named::NamedFiles;
 use super::output_catalog::{OutputCatalog, project_path};
 use super::view::matches_like_shell;
 use super::{SharedVersionIndex, TaskFiles};
 
-/// A larger undeclared file is compared by its size and modification time, because every run would have to read it.
-const MAX_HASHED_BYTES: u64 = 16 << 20;
-
-/// Glob patterns for the words of a task's script, relative to the project directory.
-#[derive(Debug, Default)]
-pub struct NamedPaths {
-    /// The paths that refer to the project itself.
-    pub in_project: BTreeSet<Vec<u8>>,
-    /// The paths that refer to the task's copy of the project.
-    pub in_copy: BTreeSet<Vec<u8>>,
-}
-
-/// A file that affects a task's result, but not the identity of its listings.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct UndeclaredFile {
-    /// When the file last changed, in Unix milliseconds. `None` for a file in a copy of the project.
-    pub changed_at_ms: Option<u64>,
-    /// A hash of the path and the content.
-    pub hash: BlobId,
-}
-
 #[derive(Debug, Default)]
 pub struct Provenance {
     pub old_inputs: Vec<(OutputCaveat, Vec<u8>)>,
-    pub undeclared_files: BTreeSet<UndeclaredFile>,
+    /// The old outputs in the task's copy of the project that its script names.
+    pub(crate) named_old_outputs: BTreeMap<Vec<u8>, BlobId>,
+    /// A hash of the leftovers in the task's copy of the project.
+    pub(crate) leftovers: Option<BlobId>,
 }
 
 /// Examines the inputs of the tasks of a batch file.
@@ -66,7 +47,9 @@ pub struct ProvenanceCheck {
 pub struct TaskInputs<'a> {
     pub task: TaskId,
     pub files: &'a TaskFiles,
-    pub named_paths: NamedPaths,
+    pub named_files: &'a NamedFiles,
+    /// See [`NamedPaths::in_copy`](super::named::NamedPaths::in_copy).
+    pub paths_in_copy: &'a BTreeSet<Vec<u8>>,
     /// See [`InputListing::unproduced_paths`].
     pub unproduced_paths: Vec<PathBuf>,
     pub shared_listing: Option<&'a InputListing>,
@@ -86,34 +69,23 @@ impl ProvenanceCheck {
     }
 
     /// Examines the inputs of one task, using blocking I/O.
-    pub fn examine(&self, inputs: &TaskInputs<'_>, hasher: &InputHasher) -> Provenance {
-        let TaskInputs { task, files, named_paths, .. } = inputs;
+    pub fn examine(&self, inputs: &TaskInputs<'_>) -> Provenance {
+        let TaskInputs { task, files, named_files, paths_in_copy, .. } = inputs;
         let mut provenance = Provenance::default();
         let split_file = files.chunk.iter().map(|chunk| &chunk.path);
         for path in inputs.unproduced_paths.iter().chain(split_file).map(|path| project_path(&self.root, path)) {
-            // A task that names one file as an input and an output means to update it.
-            if !files
-                .outputs
-                .iter()
-                .any(|output| !output.pattern.is_glob && output.declared_path() == path_from_bytes(&path))
-            {
+            if !updates_in_place(files, path_from_bytes(&path)) {
                 self.check(*task, &path, &mut provenance);
             }
         }
-        // A word that cannot be expanded is no path that the task could read.
-        for path in named_paths.in_project.iter().flat_map(|word| glob::expand(&LocalFiles(&self.root), word)).flatten()
-        {
-            if let Some(file) = describe_file(&self.root, &path, hasher) {
-                provenance.undeclared_files.insert(file);
-                self.check(*task, &path, &mut provenance);
-            }
+        for path in named_files.0.keys() {
+            self.check(*task, path, &mut provenance);
         }
         if let Some(listing) = inputs.shared_listing {
-            let leftovers = *lock(&self.leftovers)
+            provenance.leftovers = *lock(&self.leftovers)
                 .entry(task.job)
                 .or_insert_with(|| self.check_shared(*task, listing, &mut provenance));
-            provenance.undeclared_files.extend(leftovers.map(|hash| UndeclaredFile { changed_at_ms: None, hash }));
-            for word in &named_paths.in_copy {
+            for word in *paths_in_copy {
                 self.check_word_in_copy(inputs, word, listing, &mut provenance);
             }
         }
@@ -166,7 +138,7 @@ impl ProvenanceCheck {
                 && producers.iter().all(has_finished)
                 && self.check(task, &entry.path, provenance).is_some()
             {
-                hashes.push(entry_hash(entry));
+                hashes.push(BlobId::of_parts([&entry.blob().unwrap_or_default().0[..], &entry.path]));
             }
         }
         (!hashes.is_empty()).then(|| BlobId::of_parts(hashes))
@@ -203,7 +175,7 @@ impl ProvenanceCheck {
                 .check(inputs.task, &entry.path, provenance)
                 .is_some_and(|caveat| caveat == OutputCaveat::OldInput || is_gathered)
             {
-                provenance.undeclared_files.insert(UndeclaredFile { changed_at_ms: None, hash: entry_hash(entry) });
+                provenance.named_old_outputs.insert(entry.path.clone(), entry.blob().unwrap_or_default());
             }
         }
     }
@@ -221,21 +193,9 @@ fn local_path_of(input: &DeclaredInput, task_path: &[u8]) -> Option<PathBuf> {
     is_covered.then(|| path_from_bytes(directory).join(path_from_bytes(task_path)))
 }
 
-fn entry_hash(entry: &FileEntry) -> BlobId {
-    BlobId::of_parts([&entry.blob().unwrap_or_default().0[..], &entry.path])
-}
-
-/// Returns `None` unless `path` leads to a regular file.
-fn describe_file(root: &Path, path: &[u8], hasher: &InputHasher) -> Option<UndeclaredFile> {
-    let path = root.join(path_from_bytes(path));
-    let metadata = path.metadata().ok().filter(std::fs::Metadata::is_file)?;
-    let stamp = FileStamp::from_metadata(&metadata);
-    let content =
-        (stamp.size_bytes <= MAX_HASHED_BYTES).then(|| hasher.get_or_compute_hash(&path, stamp).ok()).flatten();
-    let content = content
-        .unwrap_or_else(|| BlobId::of_parts([stamp.size_bytes.to_le_bytes(), mtime_ns(&metadata).to_le_bytes()]));
-    Some(UndeclaredFile {
-        changed_at_ms: u64::try_from(stamp.ctime_ns / 1_000_000).ok(),
-        hash: BlobId::of_parts([&content.0[..], path_to_bytes(&path)]),
-    })
+/// Returns `true` if a task names a file, or a directory around it, as both an input and an output.
+fn updates_in_place(files: &TaskFiles, path: &Path) -> bool {
+    let is_input = |output: &Path| files.inputs.iter().any(|input| path_from_bytes(&input.local_path) == output);
+    let mut outputs = files.outputs.iter().filter(|output| !output.pattern.is_glob).map(DeclaredOutput::declared_path);
+    outputs.any(|output| output == path || (path.starts_with(&output) && is_input(&output)))
 }

@@ -7,7 +7,7 @@ use titan_config::paths::resolve_path;
 use titan_manager::journal::{OutputCaveat, OutputNoteKind};
 use titan_proto::files::unescape_glob;
 use titan_proto::id::TaskId;
-use titan_spec::batch::Job;
+use titan_spec::batch::Batch;
 use titan_spec::paths::path_from_bytes;
 
 use super::OldFiles;
@@ -63,8 +63,9 @@ impl OutputReport {
     ///
     /// [`Self::stale_paths`] stays empty unless `batch_has_finished` is set, because the remaining tasks may still
     /// replace those files.
-    pub fn new(version_index: &VersionIndex, jobs: &[Job], root: &Path, batch_has_finished: bool) -> Self {
-        let mut report = Self { old_files: OldFiles::find(version_index, jobs, root), ..Self::default() };
+    pub fn new(version_index: &VersionIndex, batch: &Batch, batch_dir: &Path, batch_has_finished: bool) -> Self {
+        let Batch { jobs, root, .. } = batch;
+        let mut report = Self { old_files: OldFiles::find(version_index, batch, batch_dir), ..Self::default() };
         let mut stale_search = StaleSearch::new(root, version_index);
         for (&(task, ref path), note) in &version_index.renamed_or_blocked_notes {
             match note.clone() {
@@ -78,7 +79,10 @@ impl OutputReport {
                     });
                 }
                 OutputNoteKind::Blocked { reason, .. } => report.blocked_outputs.push((task, path.to_vec(), reason)),
-                OutputNoteKind::Caveat(_) | OutputNoteKind::Cached(_) | OutputNoteKind::Attributes(_) => {}
+                OutputNoteKind::Caveat(_)
+                | OutputNoteKind::Cached(_)
+                | OutputNoteKind::Attributes(_)
+                | OutputNoteKind::Absent => {}
             }
         }
         for ((caveat, path), task) in &version_index.caveats {

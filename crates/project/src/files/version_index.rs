@@ -49,6 +49,7 @@ pub struct VersionIndex {
     content_history: BTreeSet<(PathKey, BlobId, Option<TaskId>)>,
     /// The journal's notes about outputs that were saved under another name, or could not be written to the project.
     pub(super) renamed_or_blocked_notes: BTreeMap<(TaskId, PathKey), OutputNoteKind>,
+    absent_outputs: BTreeSet<(TaskId, PathKey)>,
     /// The warnings for the user about each path, with the last task that caused each one.
     pub(super) caveats: BTreeMap<(OutputCaveat, PathKey), TaskId>,
     /// Paths at which the outputs of two tasks have conflicted.
@@ -59,7 +60,7 @@ pub struct VersionIndex {
 /// The version of a path that one task wrote.
 #[derive(Debug, Clone)]
 pub struct OutputVersion {
-    pub(super) task: TaskId,
+    pub(crate) task: TaskId,
     /// Number of leading bytes to strip from the local path to get the path in the task directory. For example, it is 6
     /// if the task's `x/y` was committed as `/data/x/y`.
     pub(super) prefix_len: u32,
@@ -81,6 +82,8 @@ pub enum VersionLocation {
     /// Not in the project, because the file belongs to a cache directory such as `target/`. Those directories are only
     /// passed on to successors.
     InCacheDirectory,
+    /// Not in the project, because the file is a temporary output that was removed or never downloaded.
+    Absent,
 }
 
 /// Who wrote a local file, from the point of view of a task that is about to replace it.
@@ -128,7 +131,12 @@ impl OutputVersion {
         self.location == VersionLocation::InCacheDirectory
     }
 
-    pub(super) fn is_in_project(&self) -> bool {
+    /// Returns `true` for a temporary file that cannot be read.
+    pub fn is_absent_file(&self) -> bool {
+        self.location == VersionLocation::Absent && !self.content.is_directory()
+    }
+
+    pub fn is_in_project(&self) -> bool {
         matches!(self.location, VersionLocation::AtOriginalPath | VersionLocation::AtAlternatePath(_))
     }
 
@@ -157,6 +165,12 @@ impl VersionIndex {
             OutputNoteKind::Attributes(attributes) => {
                 return self.attributes_by_task.insert((*task, path), attributes) != Some(attributes);
             }
+            OutputNoteKind::Absent => {
+                if let Some(version) = self.versions_by_path.get_mut(&(PathKey::clone(&path), *task)) {
+                    version.location = VersionLocation::Absent;
+                }
+                return self.absent_outputs.insert((*task, path));
+            }
             OutputNoteKind::Cached(content) => {
                 return self.insert_version(
                     path,
@@ -177,7 +191,7 @@ impl VersionIndex {
     }
 
     /// Adds the outputs that `task` has committed.
-    pub(crate) fn add_files(&mut self, task: TaskId, files: &[CommittedFile]) {
+    pub fn add_files(&mut self, task: TaskId, files: &[CommittedFile]) {
         let notes = self
             .renamed_or_blocked_notes
             .range((task, PathKey::default())..)
@@ -216,6 +230,8 @@ impl VersionIndex {
         location: VersionLocation,
     ) -> bool {
         let attributes = self.attributes_by_task.get(&(task, PathKey::clone(&path))).copied();
+        let is_absent = self.absent_outputs.contains(&(task, PathKey::clone(&path)));
+        let location = if is_absent { VersionLocation::Absent } else { location };
         let version = OutputVersion { task, prefix_len, content, location, attributes };
         let is_new = self.versions_by_path.insert((PathKey::clone(&path), task), version).is_none();
         self.paths_by_task.entry(task).or_default().extend(is_new.then_some(path));
@@ -234,6 +250,7 @@ impl VersionIndex {
                 self.content_history.insert((committed_path, blob, None));
             }
             self.attributes_by_task.remove(&(task, PathKey::clone(&path)));
+            self.absent_outputs.remove(&(task, PathKey::clone(&path)));
             self.renamed_or_blocked_notes.remove(&(task, path));
         }
     }
@@ -253,6 +270,20 @@ impl VersionIndex {
             CommittedContent::File(blob) => Some(blob),
             _ => None,
         })
+    }
+
+    pub fn has_absent_outputs(&self) -> bool {
+        !self.absent_outputs.is_empty()
+    }
+
+    pub fn is_absent(&self, task: TaskId, path: &[u8]) -> bool {
+        self.has_absent_outputs() && self.absent_outputs.contains(&(task, path.into()))
+    }
+
+    /// Returns the tasks of `job` whose temporary outputs are not all in the project. A task may occur several times.
+    pub fn tasks_with_absent_outputs(&self, job: JobId) -> impl Iterator<Item = TaskId> {
+        let outputs = self.absent_outputs.range((TaskId { job, index: 0 }, PathKey::default())..);
+        outputs.map(|(task, _)| *task).take_while(move |task| task.job == job)
     }
 
     /// Returns `true` if downstream tasks may receive the output files of `job`.
@@ -308,7 +339,7 @@ impl VersionIndex {
     }
 
     /// Returns each path that starts with `prefix` and has at least one version, without duplicates.
-    pub(super) fn paths_with_prefix<'a>(&'a self, prefix: &'a [u8]) -> impl Iterator<Item = &'a PathKey> {
+    pub(super) fn paths_with_prefix<'a>(&'a self, prefix: &[u8]) -> impl Iterator<Item = &'a PathKey> {
         let first_path_from =
             |start: (PathKey, TaskId)| self.versions_by_path.range(start..).next().map(|((path, _), _)| path);
         iter::successors(first_path_from((prefix.into(), MIN_TASK_ID)), move |path| {
@@ -318,7 +349,7 @@ impl VersionIndex {
     }
 
     /// Returns the jobs whose tasks have committed a version of `path`, in ascending order.
-    fn jobs_with_versions_at<'a>(&'a self, path: &'a PathKey) -> impl Iterator<Item = JobId> {
+    pub(crate) fn jobs_with_versions_at<'a>(&'a self, path: &'a PathKey) -> impl Iterator<Item = JobId> {
         let first_job_from = |min_job_id: u32| {
             let tasks = TaskId { job: JobId(min_job_id), index: 0 }..=MAX_TASK_ID;
             self.versions_in_range(path, &tasks).next().map(|(task, _)| task.job)

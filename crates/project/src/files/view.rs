@@ -16,9 +16,10 @@ use titan_config::paths::resolve_path;
 use titan_manager::journal::{CommittedContent, FileAttributes, OutputCaveat};
 use titan_proto::files::{CACHE_MARKER_FILES, FileEntry, OutputPattern, is_safe_relative_path, parent_dirs};
 use titan_proto::id::{JobId, TaskId};
-use titan_spec::paths::{DeclaredInput, path_from_bytes, path_to_bytes};
+use titan_spec::paths::{DeclaredInput, path_from_bytes, path_to_bytes, printable_path};
 
 use super::contents::{InputHasher, InputListing};
+use super::digest::FileDigest;
 use super::implied_dirs::{ImpliedDirectories, is_occupied};
 use super::listing::{self, InputFile, InputFileKind, resolve_inputs, task_path_for_match};
 use super::version_index::{OutputVersion, PathKey, VersionIndex, VersionLocation};
@@ -29,6 +30,8 @@ use super::{InputError, TaskFiles, companions};
 pub struct InputView {
     /// Inputs that are read from the project in their current state.
     project_inputs: Vec<DeclaredInput>,
+    /// Number of `project_inputs` that the task declares. They come first.
+    declared_input_count: usize,
     /// The subset of `project_inputs` that need not exist locally, because they match an inherited version that was not
     /// written to the project.
     optional_project_inputs: Vec<DeclaredInput>,
@@ -43,11 +46,13 @@ pub struct InputView {
     output_directories: ImpliedDirectories,
     /// Whether the task must send back its changes to cache directories, because tasks that depend on it need them.
     pub must_send_back_caches: bool,
+    /// Whether the listing is only for a signature, which needs no more than the hashes of temporary outputs.
+    pub allows_absent_files: bool,
 }
 
 impl InputView {
     pub fn from_inputs(project_inputs: Vec<DeclaredInput>) -> Self {
-        Self { project_inputs, ..Self::default() }
+        Self { declared_input_count: project_inputs.len(), project_inputs, ..Self::default() }
     }
 
     pub fn for_task(task: TaskId, task_files: &TaskFiles, version_index: &VersionIndex) -> Self {
@@ -69,6 +74,16 @@ impl InputView {
 
     pub fn is_empty(&self) -> bool {
         self.project_inputs.is_empty() && self.inherited_versions.is_empty() && self.output_directories.is_empty()
+    }
+
+    /// Returns the versions that the task gets from its predecessors, each with its committed path.
+    pub fn inherited_versions(&self) -> impl Iterator<Item = (&[u8], &OutputVersion)> {
+        self.inherited_versions.values().map(|(path, version)| (&path[..], version))
+    }
+
+    /// Returns the local paths of the predecessors' symlinks that the task gets as the files that they point to.
+    pub fn followed_symlinks(&self) -> impl Iterator<Item = &Path> {
+        self.project_inputs[self.declared_input_count..].iter().map(|input| path_from_bytes(&input.local_path))
     }
 
     /// Returns the inputs that the caller must list in the project. Optional inputs are omitted if they do not exist.
@@ -261,7 +276,14 @@ impl InputView {
         }
         let mut inherited_files = BTreeMap::new();
         let mut implied_dirs = self.output_directories.clone();
+        let mut absent_digests = BTreeMap::new();
+        let mut removed_db_journals = BTreeSet::new();
         for (task_path, (committed_path, version @ OutputVersion { content, .. })) in &self.inherited_versions {
+            if version.is_absent_file() && self.allows_absent_files {
+                let mode = version.attributes.map_or(0, |attributes| attributes.mode);
+                absent_digests.insert(task_path.clone(), FileDigest::new(*content, mode));
+                continue;
+            }
             let attributes = self.attributes_matching_project_file(root, committed_path).or(version.attributes);
             let file = input_file_for_version(
                 task_path,
@@ -282,7 +304,9 @@ impl InputView {
                 for db_journal in companions::journal_paths(path_from_bytes(task_path))
                     .map(|db_journal| path_to_bytes(&db_journal).to_vec())
                 {
-                    inherited_files.insert(db_journal.clone(), removal_entry(&db_journal));
+                    let removal = removal_entry(&db_journal);
+                    removed_db_journals.insert(removal.task_path.clone());
+                    inherited_files.insert(db_journal, removal);
                 }
             }
             if *content != CommittedContent::Deleted {
@@ -290,7 +314,9 @@ impl InputView {
             }
             inherited_files.insert(task_path.clone(), file);
         }
-        files.retain(|file| !inherited_files.contains_key(&file.task_path));
+        files.retain(|file| {
+            !inherited_files.contains_key(&file.task_path) && !absent_digests.contains_key(&file.task_path)
+        });
         for file in &files {
             implied_dirs.add_parents(&file.task_path, &file.local_path);
         }
@@ -309,7 +335,10 @@ impl InputView {
         files.extend(inherited_files.into_values());
         files.sort_by(|a, b| a.task_path.cmp(&b.task_path));
         let is_inherited = |task_path: &[u8]| self.inherited_versions.contains_key(task_path);
-        let listing = hasher.build_listing(files, is_local_agent, &is_inherited)?;
+        let mut listing = hasher.build_listing(files, is_local_agent, &is_inherited)?;
+        // These follow from the content of the database.
+        listing.digests.retain(|(path, _)| !removed_db_journals.contains(path));
+        listing.digests.extend(absent_digests);
         let implied_directories = implied_dirs.into_entries(root, |task_path| is_occupied(task_path, &listing.entries));
         Ok(InputListing { implied_directories, producers, unproduced_paths, ..listing })
     }
@@ -343,7 +372,11 @@ fn is_journal_of_other_version(
 ///
 /// There are several if the predecessors that wrote the path are independent of each other. The preferred version comes
 /// first.
-fn find_newest_versions<'v>(version_index: &'v VersionIndex, task: TaskId, path: &PathKey) -> Vec<&'v OutputVersion> {
+pub(super) fn find_newest_versions<'v>(
+    version_index: &'v VersionIndex,
+    task: TaskId,
+    path: &PathKey,
+) -> Vec<&'v OutputVersion> {
     let predecessors: Vec<_> = version_index.predecessors_at(task, path).collect();
     let mut newest = Vec::new();
     let mut replaced_blobs = BTreeSet::new();
@@ -423,6 +456,9 @@ pub(super) fn input_file_for_version(
     };
     let local_path = &resolve_path(root, path_from_bytes(committed_path));
     let default_entry = FileEntry::directory(task_path.to_vec());
+    if version.is_absent_file() {
+        return Err(InputError::AbsentTemporary(printable_path(committed_path)));
+    }
     // A version is outdated if the user has edited the file, and chose to use the edit when resuming the batch. Send
     // the file as it is now.
     if hasher.version_store.is_outdated(version.task, committed_path) {

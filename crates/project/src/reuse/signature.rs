@@ -1,108 +1,135 @@
-//! What a task is recognized by, and why no earlier result may match it.
+//! What a task is recognized by.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
-use titan_manager::journal::{TaskFingerprint, TaskIdentity};
-use titan_proto::files::BlobId;
+use titan_manager::journal::{PartList, SignaturePart, StoredSignature, TaskIdentity, WorkdirKind};
+use titan_proto::files::{BlobId, parent_dirs};
+use titan_proto::hash::BlobHasher;
 use titan_proto::id::JobId;
-use titan_spec::paths::printable_path;
+use titan_spec::paths::DeclaredInput;
 
+use super::legacy::LegacySignature;
 use crate::files::contents::InputListing;
-use crate::files::provenance::UndeclaredFile;
+use crate::files::digest::{FileDigest, is_in_python_cache, short_hash};
+use crate::files::named::NamedFiles;
+use crate::files::provenance::Provenance;
 
-/// Maximum number of undeclared files that an earlier task is assumed to have created.
-const MAX_CREATED_FILES: usize = 64;
+/// Maximum size of the files in a [`PartList`], which must fit into an entry of the journal.
+const MAX_LISTED_FILE_BYTES: usize = 512 << 10;
+/// Upper bound on the encoded size of a part, without its name.
+const PART_OVERHEAD_BYTES: usize = 20;
 
 #[derive(Debug, Clone)]
 pub struct TaskSignature {
-    /// The task's own identity, followed by equivalent ones. Each matches only a task that ran at or after the paired
-    /// time, in Unix milliseconds.
-    pub(super) identities: Vec<(BlobId, u64)>,
-    pub fingerprint: TaskFingerprint,
-    /// The jobs whose outputs the task receives. The identity covers all that the task gets from them.
+    pub(super) key: u64,
+    parts: BTreeMap<SignaturePart, u64>,
+    pub(super) workdir: WorkdirKind,
+    /// The identity of the listing of the job's shared inputs.
+    pub(super) shared_inputs: Option<BlobId>,
+    pub named_files: Arc<NamedFiles>,
+    /// The jobs whose outputs the task receives. The parts cover all that the task gets from them.
     pub producers: BTreeSet<JobId>,
-    pub(super) has_shared_inputs: bool,
-}
-
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum RerunReason {
-    #[error("it has no earlier result")]
-    NoResult,
-    #[error("it did not complete last time")]
-    Unsuccessful,
-    #[error("its command has changed")]
-    Command,
-    #[error("its environment variables or services have changed")]
-    Environment,
-    #[error("its input files have changed")]
-    Files,
-    #[error("the project or its shared inputs have changed")]
-    SharedInputs,
-    #[error("its output {} is missing or has changed", printable_path(.0))]
-    Output(Vec<u8>),
-    #[error("it waits for '{0}', whose effects are newer")]
-    Predecessor(String),
-    #[error("it is a service, or uses one that has state or inputs")]
-    Service,
+    pub(super) legacy: LegacySignature,
 }
 
 impl TaskSignature {
-    /// Creates the signature of a task that reads no files.
-    pub fn new(identity: BlobId, fingerprint: TaskFingerprint, producers: BTreeSet<JobId>) -> Self {
-        Self { identities: vec![(identity, 0)], fingerprint, producers, has_shared_inputs: false }
+    /// Creates a signature without parts. `legacy_definition` is the hash by which batch format 5 knows the task.
+    pub fn new(key: BlobId, workdir: WorkdirKind, producers: BTreeSet<JobId>, legacy_definition: BlobId) -> Self {
+        Self {
+            key: short_hash(key),
+            parts: BTreeMap::new(),
+            workdir,
+            shared_inputs: None,
+            named_files: Arc::default(),
+            producers,
+            legacy: LegacySignature::new(legacy_definition),
+        }
     }
 
-    pub fn identity(&self) -> TaskIdentity {
-        TaskIdentity::from_sha256(self.identities[0].0)
+    /// Adds a part. If it exists already, both hashes count.
+    pub fn add(&mut self, part: SignaturePart, hash: BlobId) {
+        self.add_value(part, short_hash(hash));
     }
 
-    /// Mixes the hash of the task's Python environment into the identity.
+    fn add_value(&mut self, part: SignaturePart, value: u64) {
+        let combine = |first: &mut u64| *first = short_hash(BlobId::of_parts([*first, value].map(u64::to_le_bytes)));
+        self.parts.entry(part).and_modify(combine).or_insert(value);
+    }
+
     pub fn add_python_environment(&mut self, hash: BlobId) {
-        for (identity, _) in &mut self.identities {
-            *identity = BlobId::of_parts([*identity, hash]);
-        }
+        self.add(SignaturePart::PythonEnvironment, hash);
+        self.legacy.add_python_environment(hash);
     }
 
-    /// Mixes the inputs into the identity, and adds an equivalent identity for each alias of the shared inputs.
-    pub fn add_inputs(&mut self, shared: Option<&InputListing>, own: &InputListing) {
-        let own_identity = (!own.entries.is_empty()).then_some(own.identity);
-        let (definition, _) = self.identities[0];
-        let combine = |shared_identity| {
-            (BlobId::of_parts([shared_identity, own_identity, Some(definition)].into_iter().flatten()), 0)
-        };
-        let aliases = shared.iter().flat_map(|listing| &listing.identity_aliases).copied().map(Some);
-        self.identities = [shared.map(|listing| listing.identity)].into_iter().chain(aliases).map(combine).collect();
-        self.fingerprint.files ^= own_identity.map_or(0, short_hash) as u32;
+    /// Adds the task's listings. `declared` are the inputs from which its own one was built.
+    pub fn add_inputs(&mut self, shared: Option<&InputListing>, own: &InputListing, declared: &[DeclaredInput]) {
+        let wants_python_cache = declared.iter().any(|input| is_in_python_cache(&input.local_path));
+        let counted = || own.digests.iter().filter(|(path, _)| wants_python_cache || !is_in_python_cache(path));
+        // A task reports the directories around its outputs only in some runs, so only empty directories count.
+        let parents: BTreeSet<&[u8]> = counted().flat_map(|(path, _)| parent_dirs(path)).collect();
+        for (path, digest) in counted() {
+            if *digest != FileDigest::Directory || !parents.contains(&path[..]) {
+                self.add_value(SignaturePart::File(path.clone()), digest.to_part());
+            }
+        }
+        self.shared_inputs = shared.map(|listing| listing.identity);
         self.producers.extend(&own.producers);
-        self.has_shared_inputs = shared.is_some();
+        self.legacy.add_inputs(own);
     }
 
-    /// Mixes undeclared files into the identities.
-    ///
-    /// A script also names the files that it creates, as in `cp a b`. An earlier task that lacked the newest files is
-    /// therefore equivalent, if they have not changed since it finished.
-    pub fn add_undeclared_files(&mut self, files: &BTreeSet<UndeclaredFile>) {
-        // Unlike a hash of the list, a sum does not depend on the order in which the files were changed.
-        let summand = |file: &UndeclaredFile| u128::from_le_bytes(TaskIdentity::from_sha256(file.hash).0);
-        let mut sum = files.iter().map(summand).fold(0, u128::wrapping_add);
-        self.fingerprint.files ^= sum as u32;
-        let mut sums = vec![(sum, 0)];
-        let last_change_ms = files.last().and_then(|file| file.changed_at_ms).unwrap_or(0);
-        for file in files.iter().rev().take(MAX_CREATED_FILES).filter(|file| file.changed_at_ms.is_some()) {
-            sum = sum.wrapping_sub(summand(file));
-            sums.push((sum, last_change_ms));
+    /// Adds the old outputs in the task's copy of the project, which do not count as shared inputs.
+    pub fn add_old_outputs(&mut self, provenance: &Provenance) {
+        for (path, blob) in &provenance.named_old_outputs {
+            self.add(SignaturePart::File(path.clone()), *blob);
         }
-        let combine = |identity: BlobId, sum: u128| {
-            if sum == 0 { identity } else { BlobId::of_parts([&identity.0[..], &sum.to_le_bytes()]) }
-        };
-        let with_sum = |(sum, not_before_ms)| {
-            self.identities.iter().map(move |(identity, _)| (combine(*identity, sum), not_before_ms))
-        };
-        self.identities = sums.into_iter().flat_map(with_sum).collect();
+        if let Some(hash) = provenance.leftovers {
+            self.add(SignaturePart::OldOutputs, hash);
+        }
+        self.legacy.add_old_outputs(provenance);
+    }
+
+    pub fn to_stored(&self) -> StoredSignature {
+        let parts = part_list(self.parts.iter().map(|(part, value)| (part.clone(), *value)));
+        StoredSignature { key: self.key, parts, shared_inputs: self.shared_inputs, workdir: self.workdir }
     }
 }
 
-/// Truncates a hash for a [`TaskFingerprint`].
-pub fn short_hash(hash: BlobId) -> u64 {
-    u64::from_le_bytes(*hash.0.first_chunk().expect("a hash has at least 8 bytes"))
+/// Hashes and lists `parts`, which must be in ascending order.
+pub(crate) fn part_list(parts: impl Iterator<Item = (SignaturePart, u64)>) -> PartList {
+    let mut list = PartList { hash: TaskIdentity([0; 16]), parts: parts.collect(), has_all_files: true };
+    let mut hasher = BlobHasher::default();
+    for (part, value) in &list.parts {
+        let (tag, name): (u8, &[u8]) = match part {
+            SignaturePart::Command => (b'c', b""),
+            SignaturePart::Outputs => (b'o', b""),
+            SignaturePart::Variable(name) => (b'v', name),
+            SignaturePart::Service(name) => (b's', name.as_bytes()),
+            SignaturePart::PythonEnvironment => (b'p', b""),
+            SignaturePart::OldOutputs => (b'l', b""),
+            SignaturePart::File(path) => (b'f', path),
+        };
+        for bytes in [&[tag][..], name, b"\0", &value.to_le_bytes()] {
+            hasher.update(bytes);
+        }
+    }
+    list.hash = TaskIdentity::from_sha256(hasher.finish());
+    if listed_file_bytes(&list) > MAX_LISTED_FILE_BYTES {
+        omit_files(&mut list);
+    }
+    list
+}
+
+pub(super) fn listed_file_bytes(list: &PartList) -> usize {
+    let size_bytes = |(part, _): &(SignaturePart, u64)| match part {
+        SignaturePart::File(path) => path.len() + PART_OVERHEAD_BYTES,
+        _ => 0,
+    };
+    list.parts.iter().map(size_bytes).sum()
+}
+
+pub(super) fn omit_files(list: &mut PartList) {
+    list.parts.retain(|(part, _)| !matches!(part, SignaturePart::File(_)));
+    list.parts.shrink_to_fit();
+    list.has_all_files = false;
 }

@@ -52,6 +52,9 @@ impl InputChanges {
             histories.entry(&file.path).or_default().versions.push((task, file.content));
         }
         for note in recovered.output_notes.values().flatten() {
+            if note.kind == OutputNoteKind::Absent {
+                histories.remove(&note.path[..]);
+            }
             if let (OutputNoteKind::Attributes(attributes), Some(history)) =
                 (&note.kind, histories.get_mut(&note.path[..]))
             {

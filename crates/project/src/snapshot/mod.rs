@@ -10,14 +10,14 @@
 //! - `take`: creates a snapshot.
 //! - `hash_cache`: caches file hashes between batches.
 //! - `changes`: compares a snapshot with the current files.
-//! - `aliases`: compares a snapshot with those of earlier batches.
+//! - `summary`: what later batches remember of a snapshot.
 
-mod aliases;
 mod changes;
 mod hash_cache;
+mod summary;
 mod take;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
 use std::ops::Range;
 use std::os::unix::ffi::OsStrExt;
@@ -32,6 +32,7 @@ use titan_proto::codec;
 use titan_proto::files::{BlobId, ContentSource, FileEntry, FileEntryKind};
 use titan_proto::id::JobId;
 use titan_spec::batch::Batch;
+use titan_store::BatchStore;
 use titan_store::dir::SNAPSHOT_DIR;
 use titan_store::versions::VersionStore;
 
@@ -39,8 +40,8 @@ use crate::files::InputError;
 use crate::files::contents::{BlobSource, InputListing, InputListingBuilder};
 use crate::files::listing::FileStamp;
 use crate::python::environment_identity;
-pub(crate) use aliases::BatchOutputs;
 pub use changes::{InputChanges, modified_task_inputs};
+pub(crate) use summary::SharedInputs;
 pub use take::{list_shared_inputs, take};
 
 /// Maximum total size of the files that are copied into the batch directory.
@@ -57,10 +58,6 @@ pub struct InputSnapshot {
     /// The cache key of the Python environment, which is a hash of the dependency files. `None` if no job has a Python
     /// environment.
     pub venv_key: Option<BlobId>,
-    /// For each job with a Python environment, a hash of the installed environment. Unlike `venv_key`, it also covers
-    /// the project's own packages.
-    #[serde(skip)]
-    python_environment_hashes: BTreeMap<JobId, BlobId>,
 }
 
 /// One set of shared inputs, and the jobs that declare it.
@@ -69,10 +66,6 @@ struct SharedInputSet {
     jobs: Vec<JobId>,
     /// Sorted by task path.
     entries: Vec<SnapshotEntry>,
-    /// The hashes of input sets from earlier batches that `--reuse` treats as equal to this set. See the `aliases`
-    /// module.
-    #[serde(skip)]
-    identity_aliases: Vec<BlobId>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -139,19 +132,10 @@ impl InputSnapshot {
         }
     }
 
-    /// Records the hash of the Python environment for [`Self::python_environment_hash`]. The environment must
-    /// already be installed.
-    pub fn record_python_environment_hash(&mut self, batch: &Batch, batch_dir: &Path) {
-        let Some(environment_hash) = self.venv_key.map(|venv_key| environment_identity(venv_key, batch_dir)) else {
-            return;
-        };
-        let jobs = (0..).map(JobId).zip(&batch.jobs).filter(|(_, job)| job.has_venv);
-        self.python_environment_hashes = jobs.map(|(id, _)| (id, environment_hash)).collect();
-    }
-
-    /// Returns the hash by which `--reuse` recognizes the job's Python environment, if it has one.
-    pub fn python_environment_hash(&self, job: JobId) -> Option<BlobId> {
-        self.python_environment_hashes.get(&job).copied()
+    /// Returns the hash by which `--reuse` recognizes the Python environment, which must already be installed. Unlike
+    /// `venv_key`, it also covers the project's own packages.
+    pub fn python_environment_hash(&self, batch_dir: &Path) -> Option<BlobId> {
+        self.venv_key.map(|venv_key| environment_identity(venv_key, batch_dir))
     }
 
     /// Returns the first job with the same shared inputs as `job`, or `None` if `job` has no shared inputs.
@@ -161,6 +145,36 @@ impl InputSnapshot {
 
     fn input_set_of(&self, job: JobId) -> Option<&SharedInputSet> {
         self.input_sets.iter().find(|set| set.jobs.binary_search(&job).is_ok())
+    }
+
+    /// Removes the sets that none of `jobs` has from the snapshot in a batch directory, so that they are not uploaded.
+    pub fn retain_jobs(batch_dir: &Path, jobs: &BTreeSet<JobId>) -> io::Result<()> {
+        let Some(mut snapshot) = Self::read(batch_dir) else { return Ok(()) };
+        let set_count = snapshot.input_sets.len();
+        snapshot.input_sets.retain(|set| set.jobs.iter().any(|job| jobs.contains(job)));
+        if snapshot.input_sets.len() == set_count {
+            return Ok(());
+        }
+        let old_data = fs::read(batch_dir.join(Self::data_path()))?;
+        let mut data = Vec::new();
+        let mut offsets: BTreeMap<BlobId, u64> = BTreeMap::new();
+        for entry in snapshot.input_sets.iter_mut().flat_map(|set| &mut set.entries) {
+            if let SnapshotEntryKind::File { location: ContentLocation::InDataFile(offset), size_bytes, blob, .. } =
+                &mut entry.kind
+            {
+                let content = old_data.get(*offset as usize..(*offset + *size_bytes) as usize);
+                let content = content.ok_or(io::ErrorKind::UnexpectedEof)?;
+                *offset = *offsets.entry(*blob).or_insert_with(|| {
+                    data.extend_from_slice(content);
+                    (data.len() - content.len()) as u64
+                });
+            }
+        }
+        // Without a manifest, the next process takes a new snapshot. It must never see the old one with the new data.
+        let manifest_path = batch_dir.join(SNAPSHOT_DIR).join(MANIFEST_FILE);
+        fs::remove_file(&manifest_path)?;
+        titan_fs::replace_and_sync(&batch_dir.join(Self::data_path()), &data)?;
+        write_checksummed(&manifest_path, &snapshot)
     }
 
     /// Returns the path of the file with the copied contents, relative to the batch directory.
@@ -228,10 +242,7 @@ impl InputSnapshot {
             };
             builder.add(to_file_entry(kind), blob);
         }
-        InputListing {
-            identity_aliases: self.input_set_of(job).map(|set| set.identity_aliases.clone()).unwrap_or_default(),
-            ..builder.finish()
-        }
+        builder.finish()
     }
 }
 
@@ -250,8 +261,9 @@ fn read_checksummed<T: DeserializeOwned>(path: &Path) -> Option<T> {
 }
 
 /// Returns Titan's own directories, which may lie inside a project: the batch directory, its parent (which holds all
-/// batches), and the cache directories.
+/// batches), the records of batch files, and the cache directories.
 fn titan_directories(batch_dir: Option<&Path>) -> Vec<PathBuf> {
     let batch_dirs = batch_dir.into_iter().flat_map(|directory| directory.ancestors().take(2));
-    batch_dirs.map(Path::to_owned).chain(titan_fs::cache::existing_dirs()).collect()
+    let records_dir = batch_dir.and_then(Path::parent).map(|store_dir| BatchStore::new(store_dir).records_dir());
+    batch_dirs.map(Path::to_owned).chain(records_dir).chain(titan_fs::cache::existing_dirs()).collect()
 }

@@ -83,18 +83,15 @@ pub fn take(
             &staging_dir.join(DATA_FILE),
             &cannot_store,
         )?;
-        let snapshot = InputSnapshot {
-            input_sets: build_input_sets(listed_sets, &copied_files, &batch.root)?,
-            venv_key,
-            ..InputSnapshot::default()
-        };
+        let snapshot =
+            InputSnapshot { input_sets: build_input_sets(listed_sets, &copied_files, &batch.root)?, venv_key };
         write_checksummed(&staging_dir.join(MANIFEST_FILE), &snapshot).map_err(cannot_store)?;
         let _ = fs::remove_dir_all(&snapshot_dir);
         fs::rename(&staging_dir, &snapshot_dir).map(|()| snapshot).map_err(cannot_store)
     };
     let snapshot = write_snapshot().inspect_err(|_| drop(fs::remove_dir_all(&staging_dir)))?;
-    if matches!(batch.kind, batch::BatchKind::File(_)) && batch.jobs.iter().any(|job| job.sync.is_some()) {
-        // The snapshot directory is deleted eventually, but `--reuse` in later batches still needs the manifest. Keep a
+    if matches!(batch.kind, batch::BatchKind::File(_)) {
+        // The snapshot directory is deleted eventually, but the record of the batch file needs the manifest. Keep a
         // copy directly in the batch directory. If copying fails, later batches merely reuse fewer tasks.
         let _ = fs::copy(snapshot_dir.join(MANIFEST_FILE), batch_dir.join(MANIFEST_FILE));
     }
@@ -193,7 +190,7 @@ fn build_input_sets(
         let mut entries = entries?;
         entries.extend(implied_entries);
         entries.sort_by(|a, b| a.task_path.cmp(&b.task_path));
-        Ok(SharedInputSet { jobs, entries, identity_aliases: Vec::new() })
+        Ok(SharedInputSet { jobs, entries })
     };
     let input_sets =
         listed_sets.into_iter().map(build_input_set).collect::<Result<Vec<SharedInputSet>, InputError>>()?;

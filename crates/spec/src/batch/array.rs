@@ -19,9 +19,37 @@ pub struct TaskArray {
     /// Whether the axes are linked, so that element `i` takes value `i` of every axis. Otherwise, the array is the
     /// Cartesian product of the axes.
     pub is_linked: bool,
-    /// If set, only the element at this zero-based position runs, as the job's only task (`--only JOB:N`).
-    #[serde(rename = "only")]
-    pub selected_position: Option<u32>,
+    /// Unless empty, only the elements at these zero-based positions run (`--only JOB:N`). Sorted.
+    #[serde(rename = "only", with = "positions")]
+    pub selected_positions: Vec<u32>,
+}
+
+/// Stores no position as `null`, and a single one as a number. Only batch format 6 has lists.
+mod positions {
+    use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
+    #[derive(Serialize, Deserialize)]
+    #[serde(untagged)]
+    enum Positions {
+        One(u32),
+        Several(Vec<u32>),
+    }
+
+    pub(super) fn serialize<S: Serializer>(positions: &[u32], serializer: S) -> Result<S::Ok, S::Error> {
+        match positions {
+            [] => serializer.serialize_none(),
+            [position] => serializer.serialize_some(&Positions::One(*position)),
+            _ => serializer.serialize_some(&Positions::Several(positions.to_vec())),
+        }
+    }
+
+    pub(super) fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<u32>, D::Error> {
+        Ok(match Option::deserialize(deserializer)? {
+            None => Vec::new(),
+            Some(Positions::One(position)) => vec![position],
+            Some(Positions::Several(positions)) => positions,
+        })
+    }
 }
 
 /// The values of an axis.
@@ -68,18 +96,17 @@ impl TaskArray {
         })
     }
 
-    /// Maps a task index to the position of its element in the array. The two differ only if `selected_position` is
-    /// set.
+    /// Maps a task index to the position of its element in the array. The two differ only if some are selected.
     pub fn position(&self, index: u32) -> u32 {
-        self.selected_position.unwrap_or(index)
+        self.selected_positions.get(index as usize).copied().unwrap_or(index)
     }
 
     /// Returns the number of tasks.
     pub fn count(&self) -> u64 {
-        if self.selected_position.is_some() { 1 } else { self.total_count() }
+        if self.selected_positions.is_empty() { self.total_count() } else { self.selected_positions.len() as u64 }
     }
 
-    /// Returns the number of elements in the full array, ignoring `selected_position`.
+    /// Returns the number of elements in the full array, ignoring `selected_positions`.
     pub fn total_count(&self) -> u64 {
         if self.is_linked {
             return self.axes.first().map_or(1, AxisValues::count);

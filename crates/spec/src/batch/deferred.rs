@@ -175,7 +175,7 @@ impl ArrayDefinition {
     /// Converts the known axes to an array.
     pub(crate) fn to_array(&self) -> TaskArray {
         let axes = self.axes.iter().filter_map(Axis::values).cloned().collect();
-        TaskArray { axes, is_linked: self.is_linked, selected_position: None }
+        TaskArray { axes, is_linked: self.is_linked, selected_positions: Vec::new() }
     }
 
     /// Returns these columns of all rows. All axes must be known.
@@ -260,7 +260,7 @@ impl DeferredArray {
         let table_columns = &self.columns[self.definition.names().count()..];
         let table = axes.iter().find(|axis| axis.names.is_empty()).map(|axis| samples(axis, table_columns));
         let axes = axes.iter().map(|axis| axis.values().cloned().unwrap_or_else(|| samples(axis, &axis.names)));
-        TaskArray { axes: axes.chain(table).collect(), is_linked: *is_linked, selected_position: None }
+        TaskArray { axes: axes.chain(table).collect(), is_linked: *is_linked, selected_positions: Vec::new() }
     }
 
     /// Returns `true` if the template expands for the [preview](Self::preview) as it will for the tasks.

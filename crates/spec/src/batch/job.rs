@@ -104,6 +104,30 @@ pub struct Job {
     /// Whether the job's inputs and outputs are meant to include files from earlier runs.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub accumulates: bool,
+    /// Whether `--reuse` may skip the tasks. Since batch format 6.
+    #[serde(skip_serializing_if = "ReusePolicy::is_allowed")]
+    pub reuse: ReusePolicy,
+    /// If the outputs are temporary, the names of the jobs in the batch file that read them. Since batch format 6.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub temporary_for: Option<Vec<String>>,
+}
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum ReusePolicy {
+    #[default]
+    Allowed,
+    /// The job has `reuse = false`.
+    Never,
+    /// `--force` names the job.
+    Forced,
+}
+
+impl ReusePolicy {
+    #[expect(clippy::trivially_copy_pass_by_ref, reason = "serde passes a reference")]
+    fn is_allowed(&self) -> bool {
+        *self == Self::Allowed
+    }
 }
 
 /// Settings for uploading the batch's root directory to the hosts (`--sync`).

@@ -46,7 +46,7 @@ use titan_proto::files::BlobId;
 pub use array::{AxisValues, InterpolatedRange, TaskArray};
 pub use builder::{FrontEnd, GpuAmount, JobBuilder};
 pub use host_request::{ClusterFileOrigin, StoredHostRequest};
-pub use job::{Checkpoint, InputSpec, Job, JobValues, ProjectSync, RunSpec, StdinSpec, Workdir};
+pub use job::{Checkpoint, InputSpec, Job, JobValues, ProjectSync, ReusePolicy, RunSpec, StdinSpec, Workdir};
 pub use limits::LimitTemplates;
 pub use lists::{ListSource, ListSourceKind, ValueLists};
 pub use output::{OutputSettings, ProgressMode};
@@ -120,6 +120,9 @@ pub struct BatchFileInfo {
     /// The durations from the last run of the file.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub earlier_durations_us: JobDurations,
+    /// The names of the file's jobs that `--only` or `--until` has left out.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub omitted_jobs: Vec<String>,
 }
 
 /// The mean duration of each job's tasks in microseconds, by the job's name.

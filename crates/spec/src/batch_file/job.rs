@@ -62,6 +62,8 @@ const JOB_SCHEMA: SectionSchema = SectionSchema {
         "after",
         "plus",
         "accumulate",
+        "reuse",
+        "temporary",
     ],
     aliases: &[],
     suggestions: &[
@@ -81,6 +83,7 @@ const JOB_SCHEMA: SectionSchema = SectionSchema {
         ("resource", "resources"),
         ("dir", "workdir"),
         ("options", "params"),
+        ("temp", "temporary"),
     ],
 };
 
@@ -163,6 +166,8 @@ pub(super) fn read<'t>(
     job.run = reader.read_run_spec().unwrap_or_default();
     job.inputs = reader.read_inputs();
     job.outputs = reader.read_outputs();
+    // The consumers are known only once all jobs are read.
+    job.temporary_for = (reader.section.boolean("temporary") == Some(true)).then(Vec::new);
     let stdin = reader.section.string("stdin");
     job.stdin = match (stdin.and_then(|text| reader.parse_path(&text, spans.value_span("stdin"))), stdin_split) {
         (Some(file), Some((count, rules))) => StdinSpec::FilePart { file, count, rules, position },

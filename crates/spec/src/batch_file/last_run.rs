@@ -13,9 +13,12 @@ use titan_proto::files::OutputPattern;
 use crate::glob::{FileTree, LocalFiles};
 use crate::paths::{DeclaredOutput, path_from_bytes};
 
-/// The outputs of each row.
 #[derive(Debug, Default)]
-pub struct LastRun(pub BTreeMap<ValueRow, Vec<CommittedFile>>);
+pub struct LastRun {
+    pub outputs_by_row: BTreeMap<ValueRow, Vec<CommittedFile>>,
+    /// If the outputs are temporary, the paths at which the project does not have them.
+    pub absent_paths: BTreeSet<Vec<u8>>,
+}
 
 impl LastRun {
     /// Replaces a declared output of a row, which may be a directory or a glob, with the files that the row produced.
@@ -25,11 +28,13 @@ impl LastRun {
         };
         let pattern = OutputPattern { text: declared.local_pattern(), is_glob: true };
         let mut paths = Vec::new();
-        for file in self.0.get(row).into_iter().flatten().filter(|file| pattern.covers(&file.path)) {
+        for file in self.outputs_by_row.get(row).into_iter().flatten().filter(|file| pattern.covers(&file.path)) {
             let path = base_dir.join(path_from_bytes(&file.path));
             let has_contents =
                 file.content.is_directory() && path.read_dir().is_ok_and(|mut names| names.next().is_some());
-            if file.content != CommittedContent::Deleted && path.exists() && !has_contents {
+            // An absent file is listed, so that it causes an error.
+            let is_listed = path.exists() || self.absent_paths.contains(&file.path);
+            if file.content != CommittedContent::Deleted && is_listed && !has_contents {
                 let (local_dir, task_path) = file.path.split_at(file.prefix_len as usize);
                 let mut template = Template::default();
                 template.push_placeholder(Placeholder::Constant([local_dir, b"./", task_path].concat()));
@@ -41,7 +46,7 @@ impl LastRun {
 
     pub(super) fn tree<'a>(&self, base_dir: &'a Path) -> impl FileTree + use<'a> {
         let written = self
-            .0
+            .outputs_by_row
             .values()
             .flatten()
             .filter(|file| !file.content.is_unchanged() && file.content != CommittedContent::Deleted);

@@ -18,7 +18,8 @@
 //! - [`output_index`]: checks the files of each job against the outputs of the others.
 //! - [`dependency_graph`]: transitive dependency queries.
 //! - [`requests`]: detects resource requests that no host can satisfy.
-//! - [`only`]: selects a single job or task. [`last_run`]: the outputs that it gets from the other jobs.
+//! - [`temporary`]: finds the jobs that read temporary outputs.
+//! - [`select`]: selects some jobs or tasks. [`last_run`]: the outputs that they get from the other jobs.
 
 mod array;
 mod axis;
@@ -28,14 +29,15 @@ mod job;
 mod joins;
 pub mod last_run;
 mod names;
-pub mod only;
 mod output_index;
 mod requests;
 mod run;
+pub mod select;
 mod service;
 mod settings;
 mod split;
 mod template;
+mod temporary;
 mod validate;
 mod variables;
 

@@ -204,7 +204,7 @@ pub(super) fn inline_param_files(
         *array = TaskArray {
             axes: values_by_axis.into_iter().map(AxisValues::List).collect(),
             is_linked: true,
-            selected_position: None,
+            selected_positions: Vec::new(),
         };
     }
     Ok(())

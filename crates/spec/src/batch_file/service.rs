@@ -174,7 +174,11 @@ pub(super) fn read<'t>(
     let job = Job {
         name,
         run,
-        values: JobValues::Array(TaskArray { axes: vec![replica_numbers], is_linked: false, selected_position: None }),
+        values: JobValues::Array(TaskArray {
+            axes: vec![replica_numbers],
+            is_linked: false,
+            selected_positions: Vec::new(),
+        }),
         inputs,
         outputs,
         env,

@@ -10,7 +10,7 @@ use toml::Spanned;
 use toml::de::DeValue;
 
 use crate::batch::builder::MAX_CPUS;
-use crate::batch::{Checkpoint, GpuAmount, JobBuilder};
+use crate::batch::{Checkpoint, GpuAmount, JobBuilder, ReusePolicy};
 use crate::glob::ExcludePattern;
 use crate::option_parsers::parse_where;
 use crate::paths::DeclaredInput;
@@ -39,6 +39,7 @@ const DEFAULTS_SCHEMA: SectionSchema = SectionSchema {
         "checkpoint_interval",
         "plus",
         "accumulate",
+        "reuse",
     ],
     aliases: &[],
     suggestions: &[
@@ -82,6 +83,8 @@ impl InheritableSettings {
 
         let job = &mut self.builder.job;
         set_if_some(&mut job.accumulates, section.boolean("accumulate"));
+        let policy = |is_allowed| if is_allowed { ReusePolicy::Allowed } else { ReusePolicy::Never };
+        set_if_some(&mut job.reuse, section.boolean("reuse").map(policy));
         let limits = &mut self.limits;
         set_if_some(
             &mut job.request.cpus,

@@ -13,7 +13,7 @@ use titan_manager::JobDependency;
 use titan_proto::id::JobId;
 
 use super::output_index::OutputIndex;
-use super::{BatchFileContext, JobEntry, MAX_TASKS_WITHOUT_CONFIRMATION, joins, requests};
+use super::{BatchFileContext, JobEntry, MAX_TASKS_WITHOUT_CONFIRMATION, joins, requests, temporary};
 use crate::batch::{InputSpec, JobValues, RunSpec, Workdir};
 use crate::paths::DeclaredOutput;
 
@@ -63,7 +63,11 @@ pub(super) fn validate_and_sort(
         }
     }
     match order {
-        Some(order) => reorder(entries, &order),
+        Some(order) => {
+            let mut entries = reorder(entries, &order);
+            temporary::find_consumers(&mut entries, errors);
+            entries
+        }
         None => entries,
     }
 }
@@ -202,7 +206,7 @@ fn topological_order(entries: &[JobEntry], errors: &mut ErrorCollector) -> Optio
 }
 
 /// Returns the direct dependents of each job.
-fn find_dependents(entries: &[JobEntry]) -> Vec<Vec<usize>> {
+pub(super) fn find_dependents(entries: &[JobEntry]) -> Vec<Vec<usize>> {
     let mut dependents = vec![Vec::new(); entries.len()];
     for (job_index, entry) in entries.iter().enumerate() {
         entry.job.dependencies.iter().for_each(|dependency| dependents[dependency.job.0 as usize].push(job_index));
@@ -236,8 +240,9 @@ fn report_cycle(entries: &[JobEntry], start: usize, is_sorted: &[bool], errors: 
     cycle.to_vec()
 }
 
-/// Puts the entries in the given order, and updates the job IDs in their dependencies and inputs.
-fn reorder(entries: Vec<JobEntry>, order: &[usize]) -> Vec<JobEntry> {
+/// Puts the entries in the given order, and updates the job IDs in their dependencies and inputs. The order may omit
+/// entries that no other one refers to.
+pub(super) fn reorder(entries: Vec<JobEntry>, order: &[usize]) -> Vec<JobEntry> {
     let mut new_ids = vec![JobId(0); entries.len()];
     for (position, job_index) in (0..).zip(order) {
         new_ids[*job_index] = JobId(position);

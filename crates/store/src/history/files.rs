@@ -1,9 +1,11 @@
-//! What a batch's tasks did with files: their identities, their outputs, and the files that remain on hosts.
+//! What a batch's tasks did with files: their signatures, their outputs, and the files that remain on hosts.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use titan_manager::HostId;
-use titan_manager::journal::{CommittedFile, OutputNote, TaskFingerprint, TaskIdentity};
+use titan_manager::journal::{
+    CommittedFile, NamedFilesCheck, OutputNote, ResultOrigin, StoredSignature, TaskFingerprint, TaskIdentity,
+};
 use titan_proto::id::{AttemptId, TaskId};
 use titan_proto::message::RetainedFiles;
 
@@ -16,6 +18,11 @@ pub(super) struct TaskOutputs {
 
 #[derive(Debug, Default)]
 pub(super) struct FileTable {
+    pub(super) signatures: BTreeMap<TaskId, Box<StoredSignature>>,
+    pub(super) named_files: BTreeMap<TaskId, NamedFilesCheck>,
+    /// Where the results of the reused tasks come from.
+    pub(super) origins: BTreeMap<TaskId, Box<ResultOrigin>>,
+    /// What batch formats up to 5 have instead of signatures.
     pub(super) identities: BTreeMap<TaskId, TaskIdentity>,
     /// Each task's fingerprint, and when its result was made if it was reused.
     pub(super) fingerprints: BTreeMap<TaskId, (TaskFingerprint, Option<u64>)>,
@@ -26,6 +33,12 @@ pub(super) struct FileTable {
 }
 
 impl FileTable {
+    pub(super) fn set_signature(&mut self, task: TaskId, signature: Box<StoredSignature>) {
+        self.signatures.insert(task, signature);
+        self.named_files.remove(&task);
+        self.origins.remove(&task);
+    }
+
     pub(super) fn add_committed(&mut self, task: TaskId, files: Vec<CommittedFile>) {
         let committed = &mut self.outputs.entry(task).or_default().files;
         // Most tasks have one entry with one file, for which `extend` would reserve four.

@@ -128,6 +128,12 @@ impl BatchHistory {
             JournalEntry::TaskFingerprinted { task, fingerprint, ran_at_ms } => {
                 self.files.fingerprints.insert(task, (fingerprint, ran_at_ms));
             }
+            JournalEntry::TaskSigned { task, signature } => self.files.set_signature(task, signature),
+            JournalEntry::TaskReused { task, origin } => drop(self.files.origins.insert(task, origin)),
+            // A resumed batch may repeat the check, but no longer knows what the task has seen.
+            JournalEntry::NamedFilesChecked { task, check } => {
+                self.files.named_files.entry(task).or_insert(check);
+            }
             JournalEntry::RowsRead(chunk) => {
                 let job = chunk.job;
                 if let Some(rows) = self.rows.add(chunk) {
@@ -136,6 +142,7 @@ impl BatchHistory {
             }
             JournalEntry::FilesCommitted { task, files } => self.files.add_committed(task, files),
             JournalEntry::Output(note) => self.files.add_note(note),
+            JournalEntry::OutputsWithdrawn { task } => self.files.withdraw_outputs(task),
             JournalEntry::Reopened { task } => self.reopen(task),
             JournalEntry::HostAdded(host) => drop(host.add_to(&mut self.host_names)),
             JournalEntry::Downloaded { entries_position, .. } => self.manager_runs.record_download(entries_position),
@@ -248,6 +255,7 @@ impl BatchHistory {
         self.tasks.reopen(task);
         self.attempts.reopen(task);
         self.files.withdraw_outputs(task);
+        self.files.origins.remove(&task);
     }
 
     pub fn task(&self, task: TaskId) -> TaskView<'_> {

@@ -1,10 +1,13 @@
 //! What is known about one task. This is the only place that decides the state of a stored task.
 
 use std::borrow::Cow;
+use std::collections::BTreeSet;
 
 use titan_config::text::push_printable_str;
 use titan_manager::TaskLifecycle;
-use titan_manager::journal::{CommittedFile, OutputNote, TaskFingerprint, TaskIdentity};
+use titan_manager::journal::{
+    CommittedFile, NamedFilesCheck, OutputNote, OutputNoteKind, ResultOrigin, StoredSignature, TaskIdentity,
+};
 use titan_proto::command::ProcessExit;
 use titan_proto::failure::FailureReason;
 use titan_proto::id::TaskId;
@@ -146,8 +149,11 @@ impl<'a> TaskView<'a> {
 
     /// Returns the local paths of the output files and symlinks.
     pub fn outputs(&self) -> impl Iterator<Item = &'a [u8]> + use<'a> {
+        let absent_notes = self.output_notes().iter().filter(|note| note.kind == OutputNoteKind::Absent);
+        let absent_paths: BTreeSet<&[u8]> = absent_notes.map(|note| &note.path[..]).collect();
         // Only files and symlinks have a content hash.
-        self.committed_files().iter().filter(|file| file.content.blob().is_some()).map(|file| &file.path[..])
+        let files = self.committed_files().iter().filter(|file| file.content.blob().is_some());
+        files.map(|file| &file.path[..]).filter(move |path| !absent_paths.contains(path))
     }
 
     /// Returns everything that the current result has committed, including directories and deletions.
@@ -160,18 +166,33 @@ impl<'a> TaskView<'a> {
         self.history.files.outputs.get(&self.task).map_or(&[], |outputs| &outputs.notes)
     }
 
-    /// Returns the hash by which `--reuse` recognizes the task, if the task has one.
-    pub fn identity(&self) -> Option<TaskIdentity> {
-        self.history.files.identities.get(&self.task).copied()
+    /// Returns what `--reuse` recognizes the task by, if it has started and its result can be reused.
+    pub fn signature(&self) -> Option<&'a StoredSignature> {
+        self.history.files.signatures.get(&self.task).map(|signature| &**signature)
     }
 
-    pub fn fingerprint(&self) -> Option<TaskFingerprint> {
-        Some(self.history.files.fingerprints.get(&self.task)?.0)
+    /// Returns what a batch of format 5 or earlier has instead of a signature. Only format 5 has the key.
+    pub fn legacy_identity_and_key(&self) -> Option<(TaskIdentity, Option<u64>)> {
+        let key = self.history.files.fingerprints.get(&self.task).map(|(fingerprint, _)| fingerprint.key);
+        Some((*self.history.files.identities.get(&self.task)?, key))
     }
 
-    /// Returns when the task's result was made. For a reused task, that was in an earlier batch.
-    pub fn ran_at_ms(&self) -> Option<u64> {
-        self.history.files.fingerprints.get(&self.task).and_then(|(_, ran_at_ms)| *ran_at_ms).or(self.finished_at_ms())
+    pub fn named_files(&self) -> Option<&'a NamedFilesCheck> {
+        self.history.files.named_files.get(&self.task)
+    }
+
+    pub fn is_reused(&self) -> bool {
+        self.reused_from().is_some() || self.legacy_reused_at_ms().is_some()
+    }
+
+    /// Returns where the task's result comes from, if it was reused.
+    pub fn reused_from(&self) -> Option<&'a ResultOrigin> {
+        self.history.files.origins.get(&self.task).map(|origin| &**origin)
+    }
+
+    /// Returns when the result was made, if a batch of format 5 has reused it.
+    pub fn legacy_reused_at_ms(&self) -> Option<u64> {
+        self.history.files.fingerprints.get(&self.task)?.1
     }
 
     /// Returns the position of the task's latest attempt among those of all tasks.

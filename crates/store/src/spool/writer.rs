@@ -187,10 +187,13 @@ impl SpoolWriter {
 
     /// Completes a result that is known to be intact. Returns `false` if nothing was received for the attempt.
     pub fn finish_unchecked(&mut self, attempt: AttemptId) -> io::Result<bool> {
-        let Some(partial) = self.partial_results.get(&attempt) else { return Ok(false) };
-        let summary =
-            ResultSummary { size_bytes: partial.received_bytes, crc: partial.crc.clone().finalize(), run_time_us: 0 };
-        self.finish(attempt, summary).map_err(io::Error::from)
+        Ok(self.partial_results.contains_key(&attempt) && self.finish(attempt, self.received_summary(attempt))?)
+    }
+
+    /// Returns the length and checksum of a partial result.
+    pub fn received_summary(&self, attempt: AttemptId) -> ResultSummary {
+        let crc = self.partial_results.get(&attempt).map(|partial| partial.crc.clone()).unwrap_or_default();
+        ResultSummary { size_bytes: self.received_bytes(attempt), crc: crc.finalize(), run_time_us: 0 }
     }
 
     /// Flushes the partial results and leaves them in the spool, for a later writer to [adopt](Self::adopt).

@@ -5,7 +5,7 @@ use std::path::Path;
 
 use titan_config::templates::shell;
 use titan_config::text::{pluralize, printable};
-use titan_engine::run::forecast::{JobForecast, Prediction};
+use titan_engine::run::plan::{JobPlan, Prediction};
 use titan_engine::tasks::command::task_files;
 use titan_engine::tasks::kernel_array::KernelArray;
 use titan_engine::tasks::spec::{PreparedJob, PreparedTasks};
@@ -19,15 +19,16 @@ use crate::commands::dry_run::{
 use crate::exit::{self, CliError};
 use crate::stdio::{print, print_stderr};
 
-/// `forecasts` has an element for each job with `--reuse`, and is empty otherwise.
-pub(super) fn print_tasks(batch: &Batch, forecasts: &[JobForecast]) -> Result<u8, CliError> {
+/// `plans` has an element for each job with `--reuse`, and is empty otherwise.
+pub(super) fn print_tasks(batch: &Batch, plans: &[JobPlan]) -> Result<u8, CliError> {
     print_hosts(batch);
     for (job_index, job) in batch.jobs.iter().enumerate() {
         let prepared_job = PreparedJob::new(batch, job, Path::new(""))?;
-        let forecast = forecasts.get(job_index);
+        let plan = plans.get(job_index);
+        let planned_rows = plan.and_then(|plan| plan.rows.clone()).map(TaskArray::from_rows);
         let array = match &job.values {
             JobValues::Array(array) => Some(array),
-            _ => forecast.and_then(|forecast| forecast.rows.as_ref()),
+            _ => planned_rows.as_ref(),
         };
         let dependency_names: Vec<&str> =
             job.dependencies.iter().map(|dependency| batch.jobs[dependency.job.0 as usize].name.as_str()).collect();
@@ -44,7 +45,7 @@ pub(super) fn print_tasks(batch: &Batch, forecasts: &[JobForecast]) -> Result<u8
             describe_rerun_policy(prepared_job.spec.rerun)
         ));
         print_shared_inputs(batch, job)?;
-        let predictions = forecast.map_or(&[][..], |forecast| &forecast.predictions);
+        let predictions = plan.map_or(&[][..], |plan| &plan.predictions);
         let Some(array) = array else {
             print_prediction(batch, &job.name, predictions.first())?;
             print_sample_task(job)?;

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use titan_config::text::{pluralize, printable};
+use titan_engine::run::plan::Plan;
 use titan_engine::tasks::kernel_array::KernelArray;
 use titan_lifecycle::batch_file::{self, BatchFileRequest, Selection};
 use titan_lifecycle::{BatchHandle, NewBatch, StartOptions};
@@ -39,9 +40,12 @@ pub(crate) struct BatchArgs {
     /// Validate the file and report all errors without running anything
     #[arg(long, help_heading = None)]
     pub(crate) check: bool,
-    /// Run only this job, or only task N of its array; its inputs must already exist
+    /// Run only this job, or only task N of its array; its inputs must already exist. Can be repeated
     #[arg(long, value_name = "JOB[:N]", help_heading = None)]
-    pub(crate) only: Option<String>,
+    pub(crate) only: Vec<String>,
+    /// Run only this job and the jobs that it depends on. Can be repeated
+    #[arg(long, value_name = "JOB", conflicts_with = "only", help_heading = None)]
+    pub(crate) until: Vec<String>,
     /// Allow jobs with more than ten million tasks
     #[arg(long = "yes", value_name = "YES", help_heading = None)]
     pub(crate) allow_large_jobs: bool,
@@ -49,6 +53,9 @@ pub(crate) struct BatchArgs {
     /// names, its inputs and its outputs are all unchanged
     #[arg(long, conflicts_with = "fresh", help_heading = None)]
     pub(crate) reuse: bool,
+    /// Like --reuse, but run this job again, and whatever its new outputs affect. Can be repeated
+    #[arg(long, value_name = "JOB", conflicts_with = "fresh", help_heading = None)]
+    pub(crate) force: Vec<String>,
     /// Run every task, and do not suggest --reuse
     #[arg(long, help_heading = None)]
     pub(crate) fresh: bool,
@@ -66,6 +73,8 @@ Examples:
   titan batch --only stamp video.toml        # rerun one job
   titan batch --only stamp:7 video.toml      # rerun task 7 of that job's array
   titan batch --reuse video.toml             # run only what changed since the last run
+  titan batch --force stamp video.toml       # the same, but also rerun one job
+  titan batch --until stamp video.toml       # run one job, with the jobs that it needs
   titan batch --detach web.toml              # start services, or update those that changed
 
 Example batch file (see docs/reference/batch-file.md for all keys):
@@ -116,17 +125,12 @@ pub(crate) fn run(args: &BatchArgs) -> Result<u8, CliError> {
     }
     if args.dry_run {
         titan_lifecycle::scripts::warn(&batch, &*frontend::terminal());
-        let forecasts =
-            args.reuse.then(|| titan_lifecycle::forecast(&batch, &options, &*frontend::terminal())).transpose()?;
-        return dry_run::print_tasks(&batch, &forecasts.unwrap_or_default());
-    }
-    if args.reuse && background::handover_placement().is_some() {
-        let hint = "add --managers local to manage the batch on the local machine, or remove --reuse";
-        return Err(CliError::with_hint(
-            exit::USAGE,
-            "--reuse is not supported when remote hosts manage a detached batch",
-            hint,
-        ));
+        let mut plan = Plan::default();
+        if batch.settings.reuse_results {
+            let is_detached = args.common.detach.detach && background::try_plan_handover(&args.common);
+            plan = titan_lifecycle::plan(&batch, &options, is_detached, &*frontend::terminal())?;
+        }
+        return dry_run::print_tasks(&batch, &plan.jobs);
     }
     Ok(crate::batch::run(NewBatch::create(batch, options, frontend::terminal())?.open()?)?)
 }
@@ -136,7 +140,7 @@ pub(crate) fn run(args: &BatchArgs) -> Result<u8, CliError> {
 /// Returns `None` if there is no such batch, if either batch has a job that is not a service, or if the options rule
 /// out an update. The caller then starts a new batch.
 pub(super) fn try_update_services(args: &BatchArgs) -> Result<Option<u8>, CliError> {
-    if args.check || args.dry_run || args.only.is_some() {
+    if args.check || args.dry_run || !args.only.is_empty() || !args.until.is_empty() {
         return Ok(None);
     }
     let batch = build_batch(args)?;
@@ -179,7 +183,7 @@ pub(super) fn load_jobs(
     mut batch: Batch,
     context: BatchFileContext,
 ) -> Result<Batch, CliError> {
-    batch.settings.reuse_results = args.reuse;
+    batch.settings.reuse_results = args.reuse || !args.force.is_empty();
     // With `--json`, stdout must contain only the summary.
     if batch.output.json {
         batch.output.mode.mute();
@@ -187,8 +191,8 @@ pub(super) fn load_jobs(
     let context = BatchFileContext { allows_large_jobs: args.allow_large_jobs, variables: args.set.clone(), ..context };
     let env = parse_env_vars(&args.env)?;
     let (batch_dir, frontend) = (args.common.storage.batch_dir.as_deref(), &*frontend::terminal());
-    let only = args.only.as_deref().map(|job_or_task| Selection { job_or_task, batch_dir, frontend });
-    Ok(batch_file::load(batch, &BatchFileRequest { path, display_path: &args.file, only, context, env })?)
+    let selection = Some(Selection { only: &args.only, until: &args.until, forced: &args.force, batch_dir, frontend });
+    Ok(batch_file::load(batch, &BatchFileRequest { path, display_path: &args.file, selection, context, env })?)
 }
 
 fn count_tasks(job: &Job) -> Result<u64, titan_config::Error> {

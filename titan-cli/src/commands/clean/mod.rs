@@ -14,7 +14,7 @@ use titan_launch::allocation::kubernetes;
 use titan_launch::helper::storage_host;
 use titan_launch::script::CleanupScope;
 use titan_launch::{bootstrap, launcher_for};
-use titan_lifecycle::BatchHandle;
+use titan_lifecycle::{BatchHandle, records};
 use titan_spec::hosts::HostSelectionEnv;
 use titan_store::detached::DetachRecord;
 use titan_store::removal::{KeepReason, RemovalRule};
@@ -46,6 +46,9 @@ pub(crate) struct CleanArgs {
     /// Like --force, but also delete the results of the named detached batches without downloading them
     #[arg(long, requires = "batches", conflicts_with = "caches")]
     discard: bool,
+    /// Also remove the records of batch files, so that --reuse forgets all earlier results
+    #[arg(long, conflicts_with_all = ["batches", "caches"])]
+    records: bool,
     #[command(flatten)]
     hosts: HostOptions,
     /// Show what would be removed, without removing anything
@@ -64,6 +67,7 @@ Examples:
   titan clean                   Remove finished batches, and clear the caches on the default hosts
   titan clean --hosts render1   Remove the finished batches of render1, and clear its caches
   titan clean --caches          Clear the caches on the default hosts, and keep all batches
+  titan clean --records         Also make --reuse forget all earlier results
   titan clean --force k3f9      Remove batch k3f9, even if it has results that you have not read
   titan clean --discard k3f9    Remove the finished batch k3f9, even if it is still on its hosts
 
@@ -111,6 +115,9 @@ pub(super) fn run(args: &CleanArgs) -> Result<u8, CliError> {
             keys.extend(key);
             batch_hosts.extend(hosts.into_iter().map(|host| (host.name.clone(), host)));
         }
+    }
+    if args.records {
+        report.removed_records = records::remove_all(&store, args.dry_run).map_err(titan_config::Error::from)?;
     }
     if uses_hosts_of_batches {
         cluster.hosts = batch_hosts.into_values().collect();
@@ -167,11 +174,12 @@ fn remove_batch(batch: &StoredBatch, rule: RemovalRule, report: &mut CleanReport
     };
     let entry =
         RemovedBatch { batch: batch.clone(), total_bytes: total_size_bytes(&batch.path), state: removable.state };
-    if !report.is_dry_run
-        && let Err(error) = removable.remove()
-    {
-        print_stderr(&format!("titan: warning: {}", printable(&error.to_string())));
-        return false;
+    if !report.is_dry_run {
+        records::save_before_removal(batch);
+        if let Err(error) = removable.remove() {
+            print_stderr(&format!("titan: warning: {}", printable(&error.to_string())));
+            return false;
+        }
     }
     report.removed_batches.push(entry);
     true

@@ -5,6 +5,7 @@ use titan_config::text::printable;
 use titan_config::units::human_size;
 use titan_launch::LaunchError;
 use titan_launch::bootstrap::CleanedCaches;
+use titan_lifecycle::records::RecordFile;
 use titan_store::StoredBatch;
 use titan_store::dir::REPLACED_DIR;
 use titan_store::end_marker::BatchLifecycle;
@@ -17,6 +18,7 @@ pub(super) struct CleanReport {
     pub(super) has_discarded_results: bool,
     pub(super) removed_batches: Vec<RemovedBatch>,
     pub(super) kept_batches: Vec<(StoredBatch, Vec<KeepReason>)>,
+    pub(super) removed_records: Vec<RecordFile>,
     pub(super) hosts: Vec<HostCleanupResult>,
 }
 
@@ -47,6 +49,10 @@ impl CleanReport {
         for RemovedBatch { batch, total_bytes, state } in &self.removed_batches {
             lines.push(format!("{}  {}  {}", label(batch), state.as_str(), human_size(*total_bytes)));
             removed_bytes += total_bytes;
+        }
+        for RecordFile { batch_file, size_bytes, .. } in &self.removed_records {
+            lines.push(format!("record  {}  {}", printable(&batch_file.to_string_lossy()), human_size(*size_bytes)));
+            removed_bytes += size_bytes;
         }
         for (batch, reasons) in &self.kept_batches {
             kept_lines.extend(reasons.iter().map(|reason| format!("  {}  {}", label(batch), explain(*reason, batch))));
@@ -85,6 +91,9 @@ impl CleanReport {
             .kept_batches
             .iter()
             .map(|(batch, reasons)| json!({ "batch": batch.id.as_str(), "name": name_of(batch), "reasons": reasons }));
+        let records = self.removed_records.iter().map(|RecordFile { batch_file, size_bytes, .. }| {
+            json!({ "file": batch_file.to_string_lossy(), "bytes": size_bytes })
+        });
         let dirs = |dirs: &[(String, u64)]| -> Value {
             dirs.iter().map(|(path, bytes)| json!({ "path": path, "bytes": bytes })).collect()
         };
@@ -98,6 +107,7 @@ impl CleanReport {
             "dry_run": self.is_dry_run,
             "batches": removed_batches.collect::<Value>(),
             "kept": kept_batches.collect::<Value>(),
+            "records": records.collect::<Value>(),
             "hosts": hosts.collect::<Value>(),
         })
     }

@@ -164,6 +164,10 @@ impl EventDecoder<'_> {
             JournalEntry::ValuesRead { .. }
             | JournalEntry::TaskIdentified { .. }
             | JournalEntry::TaskFingerprinted { .. }
+            | JournalEntry::TaskSigned { .. }
+            | JournalEntry::TaskReused { .. }
+            | JournalEntry::NamedFilesChecked { .. }
+            | JournalEntry::OutputsWithdrawn { .. }
             | JournalEntry::RowsRead(_)
             | JournalEntry::Reopened { .. }
             | JournalEntry::FilesCommitted { .. }

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::io::{self, Read, Write};
 
 use serde_json::json;
+use titan_config::templates::shell::quote_for_message;
 use titan_config::text::printable;
 use titan_lifecycle::BatchReader;
 use titan_manager::TaskLifecycle;
@@ -25,6 +26,9 @@ pub(super) async fn print_task_output(
     task: TaskId,
     signals: &mut SignalListener,
 ) -> Result<u8, CliError> {
+    if print_reused_output(reader, task, args.json)? {
+        return Ok(exit::SUCCESS);
+    }
     if args.all_attempts {
         load_outputs(reader, task, |_, _| true).await?;
     }
@@ -50,6 +54,9 @@ pub(super) async fn print_task_output(
             return Ok(exit::SUCCESS);
         }
     }
+    if print_reused_output(reader, task, args.json)? {
+        return Ok(exit::SUCCESS);
+    }
     let has_output = has_earlier_output || printers.values().any(|printer| printer.output.is_some());
     let has_result = reader.history().task(task).attempt.is_some_and(|attempt| attempt.has_result);
     if !has_output && !has_result {
@@ -69,6 +76,28 @@ pub(super) async fn print_task_output(
         print_stderr(&format!("titan: task {} of batch {} {explanation}", view.id(), reader.stored.id));
     }
     Ok(exit::SUCCESS)
+}
+
+/// If a command's task was reused, prints the output of the attempt that made its result, and returns `true`.
+fn print_reused_output(reader: &BatchReader, task: TaskId, as_json: bool) -> Result<bool, CliError> {
+    let view = reader.history().task(task);
+    if !view.is_reused() || reader.history().job(task.job).is_some_and(|job| !job.is_command()) {
+        return Ok(false);
+    }
+    let subject = format!("titan: task {} of batch {} was reused", view.id(), reader.stored.id);
+    let Some((origin, file)) =
+        view.reused_from().and_then(|origin| Some((origin, reader.open_original_output(origin)?)))
+    else {
+        let job = quote_for_message(view.job_name().as_bytes());
+        print_stderr(&format!(
+            "{subject}, and no output of its original run is stored\n  hint: to run it again, use: titan batch --force {job}"
+        ));
+        return Ok(true);
+    };
+    print_stderr(&format!("{subject}; this is its output from batch {}:", printable(&origin.batch.id)));
+    let output = Some(OpenOutput { file, splitter: RecordSplitter::default(), read_bytes: [0, 0] });
+    AttemptPrinter { output, ..AttemptPrinter::default() }.print_rest_of_file(reader, task, as_json)?;
+    Ok(true)
 }
 
 /// Downloads the output of some of a task's attempts, if the batch is detached.

@@ -13,14 +13,23 @@ const SHELL_OPERATORS: &[u8] = b";&|<>()`";
 const MAX_PATH_BYTES: usize = 4096;
 /// Maximum number of directories after `cd` that later words are tried in.
 const MAX_DIRECTORIES: usize = 4;
+/// Maximum number of words between the name of a shell and its `-c`.
+const MAX_SHELL_OPTIONS: usize = 6;
 
 /// Returns a glob pattern for each word of `args`, apart from the targets of output redirections.
-pub fn named_paths<'a>(args: impl Iterator<Item = &'a [u8]>) -> BTreeSet<Vec<u8>> {
+pub fn named_paths(args: &[Vec<u8>]) -> BTreeSet<Vec<u8>> {
     let mut patterns = BTreeSet::new();
-    for arg in args {
-        add_word(&escape_glob(arg), &[], MAX_DEPTH, &mut patterns);
+    for (index, arg) in args.iter().enumerate() {
+        add_word(&escape_glob(arg), is_followed_by_script(&args[..index]), &[], MAX_DEPTH, &mut patterns);
     }
     patterns
+}
+
+/// Returns `true` if `words` end like `bash -e -c`.
+fn is_followed_by_script(words: &[Vec<u8>]) -> bool {
+    let [before @ .., option] = words else { return false };
+    let is_shell = |word: &Vec<u8>| word.ends_with(b"sh") && !word.ends_with(b".sh");
+    option.starts_with(b"-") && option.ends_with(b"c") && before.iter().rev().take(MAX_SHELL_OPTIONS + 1).any(is_shell)
 }
 
 /// Replaces `$NAME`, `${NAME}` and `~/` with the value from a simple assignment in the script, or else from `lookup`.
@@ -60,25 +69,65 @@ pub fn substitute_variables(script: &[u8], lookup: &dyn Fn(&[u8]) -> Option<Vec<
     result
 }
 
-fn add_word(word: &[u8], directories: &[Vec<u8>], depth: u32, patterns: &mut BTreeSet<Vec<u8>>) {
+fn add_word(word: &[u8], is_script: bool, directories: &[Vec<u8>], depth: u32, patterns: &mut BTreeSet<Vec<u8>>) {
     // A path may be attached to a short option, as in `-fpatterns`.
     let path = if let [b'-', _, path @ ..] = word { path } else { word };
-    // A wildcard without a name is more likely an operator, as in `$((a * b))`.
+    // Outside a shell script, a wildcard without a name is more likely an operator.
     if path.len() <= MAX_PATH_BYTES && (!has_glob(path) || path.iter().any(u8::is_ascii_alphanumeric)) {
         patterns.insert(path.to_vec());
         patterns.extend(directories.iter().map(|directory| [directory, &b"/"[..], path].concat()));
     }
     let is_plain = word.iter().all(|byte| byte.is_ascii_alphanumeric() || b"_-./".contains(byte));
-    let Some(depth) = depth.checked_sub(1).filter(|_| !is_plain) else { return };
-    let separators: &[u8] = if depth + 1 == MAX_DEPTH { SHELL_OPERATORS } else { b";&|<>()`=:,@" };
+    if is_plain || depth == 0 {
+        return;
+    }
+    let separators: &[u8] = if depth == MAX_DEPTH { SHELL_OPERATORS } else { b";&|<>()`=:,@" };
+    let text = unescape_glob(word);
+    let text = if is_script { remove_star_operators(text) } else { text };
     let mut directories = directories.to_vec();
-    let mut follows_cd = false;
-    for part in split(&unescape_glob(word), separators) {
-        add_word(&part, &directories, depth, patterns);
-        if std::mem::replace(&mut follows_cd, part == b"cd") && directories.len() < MAX_DIRECTORIES {
-            directories.push(part);
+    let parts = split(&text, separators);
+    for (index, part) in parts.iter().enumerate() {
+        add_word(part, is_followed_by_script(&parts[..index]), &directories, depth - 1, patterns);
+        if is_script && is_bare_star(part) {
+            patterns.extend(directories.iter().map(|directory| [directory, &b"/"[..], part].concat()));
+            // A subshell or a second `cd` may have led back to the first directory.
+            if directories.len() != 1 || text.contains(&b'(') {
+                patterns.insert(part.clone());
+            }
+        }
+        if index > 0 && parts[index - 1] == b"cd" && directories.len() < MAX_DIRECTORIES {
+            directories.push(part.clone());
         }
     }
+}
+
+/// Returns `true` for a relative glob without a name, such as `*` or `*/*`.
+fn is_bare_star(word: &[u8]) -> bool {
+    let has_only_path_syntax = word.iter().all(|byte| b"*?./".contains(byte));
+    let is_recursive = word.windows(2).any(|pair| pair == b"**");
+    has_only_path_syntax && word.contains(&b'*') && !word.starts_with(b"/") && !is_recursive
+}
+
+/// Blanks each `*` of a shell script that is in `((` and `))`, or is the default pattern of `case`.
+fn remove_star_operators(mut script: Vec<u8>) -> Vec<u8> {
+    // The number of open parentheses, from the start of an arithmetic expression.
+    let mut open_count = 0_u32;
+    for index in 0..script.len() {
+        match script[index..] {
+            [b'(', b'(', ..] => open_count += 1,
+            [b'(', ..] if open_count > 0 => open_count += 1,
+            [b')', ..] => open_count = open_count.saturating_sub(1),
+            [b'*', ..] if open_count > 0 => script[index] = b' ',
+            [b'*', b')', ..] => {
+                let before = script[..index].trim_ascii_end();
+                if before.ends_with(b";;") || before.ends_with(b" in") {
+                    script[index] = b' ';
+                }
+            }
+            _ => {}
+        }
+    }
+    script
 }
 
 /// Splits a script into glob patterns, at whitespace and `separators` outside quotes.
@@ -121,12 +170,30 @@ mod tests {
         let script = substitute_variables(format!("{script}; d=$D/e; grep -ff ${{d}}/g").as_bytes(), &|name| {
             Some(name.to_ascii_lowercase())
         });
-        let patterns = named_paths([&script[..]].into_iter());
+        let patterns = named_paths(&[b"sh".to_vec(), b"-c".to_vec(), script]);
         for path in ["./run", "a.yml", "b c.txt", "in/*.csv", "d.txt", "sub/./env.sh", "f", "d/e/g"] {
             assert!(patterns.contains(path.as_bytes()), "{path}");
         }
         for path in ["notes", "out", "log", "*", "!"] {
             assert!(!patterns.contains(path.as_bytes()), "{path}");
+        }
+    }
+
+    #[test]
+    fn bare_star_counts_only_where_a_shell_expands_it() {
+        for (program, script, expected) in [
+            ("sh", "cat *", &["*"][..]),
+            ("bash", "for f in */*; do :; done; echo $((1 * (2 * 3))) $(cat ./*)", &["*/*", "./*"]),
+            ("sh", "cd data && cat *", &["data/*"]),
+            ("sh", "(cd data; ls); cat *", &["*", "data/*"]),
+            ("sh", "timeout 9 sh -c 'cat *'", &["*"]),
+            ("sh", "echo $(( $(date +%s) * 2 )); ((a = b * c)); expr 2 \\* 3; awk '{ print $1 * 2 }'", &[]),
+            ("sh", "case $1 in a) ;; *) ;; esac", &[]),
+            ("python3", "print(2 * 3)", &[]),
+        ] {
+            let patterns = named_paths(&[program, "-c", script].map(|word| word.as_bytes().to_vec()));
+            let globs: Vec<_> = patterns.iter().filter(|path| is_bare_star(path) || *path == b"data/*").collect();
+            assert_eq!(globs, expected.iter().map(|path| path.as_bytes()).collect::<Vec<_>>(), "{script}");
         }
     }
 }

@@ -1,5 +1,6 @@
 //! Lists, hashes and examines the files of one attempt, using blocking I/O.
 
+use std::cell::RefCell;
 use std::os::unix::ffi::OsStringExt;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -10,7 +11,8 @@ use titan_platform::sync::lock;
 use titan_project::files::chunk::{ChunkOptions, TaskChunk};
 use titan_project::files::contents::InputListing;
 use titan_project::files::implied_dirs::ImpliedDirectories;
-use titan_project::files::provenance::{NamedPaths, TaskInputs};
+use titan_project::files::named::NamedPaths;
+use titan_project::files::provenance::TaskInputs;
 use titan_project::files::view::InputView;
 use titan_project::files::{TaskFiles, listing};
 use titan_project::reuse::TaskSignature;
@@ -20,7 +22,7 @@ use titan_proto::id::{Epoch, JobId, TaskId};
 use titan_spec::paths::{DeclaredInput, path_to_bytes};
 
 use super::{PreparedStart, StagingContext, StagingRequest};
-use crate::tasks::TaskError;
+use crate::tasks::{JobTasks, TaskError};
 
 /// Maximum number of passes over an attempt's inputs. A pass can fail if the files are modified concurrently.
 const MAX_READ_PASSES: u32 = 4;
@@ -29,6 +31,24 @@ const MAX_READ_PASSES: u32 = 4;
 const SETTLE_DELAY: Duration = Duration::from_millis(50);
 /// Maximum multiplier of `SETTLE_DELAY`.
 const MAX_SETTLE_FACTOR: u32 = 10;
+
+/// The warnings about the files that a task reads, each with its path.
+pub(crate) type InputCaveats = Vec<(OutputCaveat, Vec<u8>)>;
+
+/// What a task's inputs are listed for.
+#[derive(Clone, Copy)]
+enum Purpose<'a> {
+    Attempt(&'a StagingRequest),
+    /// Only the signature is needed, so temporary outputs may be absent.
+    Plan,
+}
+
+struct TaskListings {
+    shared: Option<(FileSetId, Arc<InputListing>)>,
+    own: InputListing,
+    must_send_back_caches: bool,
+    caveats: InputCaveats,
+}
 
 /// Everything from which an attempt can get files.
 pub(super) struct InputSources {
@@ -53,6 +73,26 @@ impl InputSources {
 }
 
 impl StagingContext {
+    /// Returns the sources of a task's inputs, without a checkpoint.
+    pub(super) fn sources(&self, task: TaskId, tasks: &dyn JobTasks, files: TaskFiles) -> InputSources {
+        let mut named_paths = self.provenance.as_ref().map(|_| tasks.named_paths(task.index)).unwrap_or_default();
+        if self.named_files.is_none() {
+            named_paths.local.clear();
+        }
+        InputSources { files, has_shared_inputs: tasks.has_shared_inputs(), checkpoint_archive: None, named_paths }
+    }
+
+    /// Adds the files that a task would read to its `signature`, without staging an attempt.
+    pub(crate) fn sign(
+        &self,
+        task: TaskId,
+        tasks: &dyn JobTasks,
+        signature: &mut TaskSignature,
+    ) -> Result<InputCaveats, TaskError> {
+        let sources = self.sources(task, tasks, tasks.files(task.index)?);
+        Ok(self.list_and_sign(task, &sources, Purpose::Plan, Some(signature))?.caveats)
+    }
+
     /// Builds the start message of an attempt, and adds the files that the task reads to its `signature`.
     pub(super) fn prepare(
         &self,
@@ -60,71 +100,111 @@ impl StagingContext {
         sources: InputSources,
         signature: Option<&mut TaskSignature>,
     ) -> Result<Box<PreparedStart>, TaskError> {
-        let StagingRequest { is_local, is_own_build, attempt, task, attempt_count, .. } = request;
-        let needs_listing = sources.needs_listing();
-        let InputSources { files, has_shared_inputs, checkpoint_archive, named_paths } = sources;
-        let input_view = InputView::for_task(task, &files, &self.committed_outputs.lock());
+        let StagingRequest { is_local, attempt, task, .. } = request;
+        let TaskListings { shared, mut own, must_send_back_caches, caveats } =
+            self.list_and_sign(task, &sources, Purpose::Attempt(&request), signature)?;
+        for (caveat, path) in caveats {
+            self.record_caveat(task, caveat, path);
+        }
+        own.digests = Vec::new();
+        own.move_implied_directories_to_entries(shared.as_ref().map(|(_, listing)| &**listing));
+        self.add_auxiliary_entries(&mut own, is_local && sources.needs_listing(), sources.checkpoint_archive)?;
         // This reserved entry asks the agent to send the task's cache directories back with its outputs.
-        let cache_request = input_view.must_send_back_caches.then(|| FileEntry::directory(CACHE_REQUEST_PATH.to_vec()));
-        let job_file_set = has_shared_inputs.then(|| self.list_shared_inputs(task.job, is_local)).transpose()?;
-        let job_listing = job_file_set.as_ref().map(|(_, listing)| &**listing);
-        let chunk_options = ChunkOptions {
-            is_local,
-            needs_hash_for_reuse: self.hasher.needs_hash_for_reuse(),
-            is_first_attempt: attempt_count == 1 && attempt.epoch == Epoch(1),
-            single_use_id: is_own_build.then(|| BlobId::single_use(attempt)),
-        };
-        let mut task_listing =
-            self.list_task_inputs(task, attempt_count, &input_view, files.chunk.as_ref(), chunk_options)?;
-        let unproduced_paths = std::mem::take(&mut task_listing.unproduced_paths);
-        let inputs = TaskInputs { task, files: &files, named_paths, unproduced_paths, shared_listing: job_listing };
-        let provenance =
-            self.provenance.as_ref().map(|check| check.examine(&inputs, &self.hasher.for_task())).unwrap_or_default();
-        for (caveat, path) in &provenance.old_inputs {
-            self.record_caveat(task, *caveat, path);
-        }
-        if let Some(signature) = signature {
-            if needs_listing {
-                signature.add_inputs(job_listing, &task_listing);
-            }
-            signature.add_undeclared_files(&provenance.undeclared_files);
-        }
-        task_listing.move_implied_directories_to_entries(job_listing);
-        self.add_auxiliary_entries(task, &mut task_listing, is_local && needs_listing, checkpoint_archive)?;
-        task_listing.entries.extend(cache_request);
-        let task_file_set =
-            (!task_listing.entries.is_empty()).then(|| (FileSetId::Attempt(attempt), Arc::new(task_listing)));
-        Ok(request.into_start(&files, job_file_set.into_iter().chain(task_file_set).collect()))
+        own.entries.extend(must_send_back_caches.then(|| FileEntry::directory(CACHE_REQUEST_PATH.to_vec())));
+        let own = (!own.entries.is_empty()).then(|| (FileSetId::Attempt(attempt), Arc::new(own)));
+        Ok(request.into_start(&sources.files, shared.into_iter().chain(own).collect()))
     }
 
-    /// Lists a task's own inputs, including its chunk of a split file.
-    fn list_task_inputs(
+    fn list_and_sign(
         &self,
         task: TaskId,
-        attempt_count: u32,
-        input_view: &InputView,
-        chunk: Option<&TaskChunk>,
-        chunk_options: ChunkOptions,
-    ) -> Result<InputListing, TaskError> {
-        let mut task_listing = if input_view.is_empty() {
-            InputListing::default()
-        } else {
-            self.list_inputs(task, input_view, chunk_options.is_local, attempt_count)?
+        sources: &InputSources,
+        purpose: Purpose<'_>,
+        signature: Option<&mut TaskSignature>,
+    ) -> Result<TaskListings, TaskError> {
+        let InputSources { files, named_paths, .. } = sources;
+        let (is_local, attempt_count) = match purpose {
+            Purpose::Attempt(request) => (request.is_local, request.attempt_count),
+            Purpose::Plan => (true, 1),
         };
-        if let Some(chunk) = chunk {
-            task_listing.producers.extend(self.committed_outputs.lock().producer_for(task, path_to_bytes(&chunk.path)));
-            let chunk_listing = chunk.build_listing(&self.project_root, &self.split_cache, chunk_options)?;
-            task_listing.extend_identity(&chunk_listing);
-            task_listing.extend_entries(chunk_listing);
+        let mut view = InputView::for_task(task, files, &self.committed_outputs.lock());
+        view.allows_absent_files = matches!(purpose, Purpose::Plan);
+        let shared = sources.has_shared_inputs.then(|| self.list_shared_inputs(task.job, is_local)).transpose()?;
+        let shared_listing = shared.as_ref().map(|(_, listing)| &**listing);
+        let (mut own, mut caveats) =
+            if view.is_empty() { Default::default() } else { self.list_inputs(&view, is_local, attempt_count)? };
+        if let Some(chunk) = &files.chunk {
+            self.add_chunk(task, chunk, purpose, &mut own)?;
         }
-        Ok(task_listing)
+        let mut named_files = Arc::default();
+        if let Some(watch) = self.named_files.as_ref().filter(|_| !named_paths.local.is_empty()) {
+            named_files = Arc::new(watch.observe(task, &named_paths.local, &self.committed_outputs));
+            if let Purpose::Attempt(_) = purpose {
+                watch.on_task_started(task, Arc::clone(&named_files));
+            }
+        }
+        let inputs = TaskInputs {
+            task,
+            files,
+            named_files: &named_files,
+            paths_in_copy: &named_paths.in_copy,
+            unproduced_paths: std::mem::take(&mut own.unproduced_paths),
+            shared_listing,
+        };
+        let provenance = self.provenance.as_ref().map(|check| check.examine(&inputs)).unwrap_or_default();
+        if let Some(signature) = signature {
+            if sources.needs_listing() {
+                signature.add_inputs(shared_listing, &own, &files.inputs);
+            }
+            signature.add_old_outputs(&provenance);
+            signature.named_files = named_files;
+        }
+        caveats.extend(provenance.old_inputs);
+        Ok(TaskListings { shared, own, must_send_back_caches: view.must_send_back_caches, caveats })
+    }
+
+    /// Adds a task's chunk of a split file to its listing.
+    fn add_chunk(
+        &self,
+        task: TaskId,
+        chunk: &TaskChunk,
+        purpose: Purpose<'_>,
+        listing: &mut InputListing,
+    ) -> Result<(), TaskError> {
+        let path = path_to_bytes(&chunk.path);
+        let versions = self.committed_outputs.lock();
+        listing.producers.extend(versions.producer_for(task, path));
+        // A later batch may have only the hash of a temporary file, and not that of each chunk.
+        let temporary_identity = versions.temporary_file_hash(task, path).map(|hash| chunk.identity_in(hash));
+        drop(versions);
+        let needs_hash_for_reuse = self.hasher.needs_hash_for_reuse();
+        let options = match (purpose, temporary_identity) {
+            (Purpose::Plan, Some(identity)) => {
+                listing.add_chunk_identity(path, identity);
+                return Ok(());
+            }
+            (Purpose::Plan, None) => {
+                ChunkOptions { is_local: true, needs_hash_for_reuse, is_first_attempt: true, single_use_id: None }
+            }
+            (Purpose::Attempt(&StagingRequest { is_local, is_own_build, attempt, attempt_count, .. }), _) => {
+                ChunkOptions {
+                    is_local,
+                    needs_hash_for_reuse,
+                    is_first_attempt: attempt_count == 1 && attempt.epoch == Epoch(1),
+                    single_use_id: is_own_build.then(|| BlobId::single_use(attempt)),
+                }
+            }
+        };
+        let chunk_listing = chunk.build_listing(&self.project_root, &self.split_cache, options)?;
+        listing.add_chunk_identity(path, temporary_identity.unwrap_or(chunk_listing.identity));
+        listing.extend_entries(chunk_listing);
+        Ok(())
     }
 
     /// Adds the entries that do not affect the task's identity. One is a symlink to the version store, where a local
     /// agent finds input files that have since been replaced. The other is the task's checkpoint archive.
     fn add_auxiliary_entries(
         &self,
-        task: TaskId,
         task_listing: &mut InputListing,
         is_local: bool,
         checkpoint_archive: Option<PathBuf>,
@@ -140,7 +220,7 @@ impl StagingContext {
             let destination = Some(CHECKPOINT_ARCHIVE_PATH.to_vec());
             let input_view =
                 InputView::from_inputs(vec![DeclaredInput { local_path, is_glob: false, prefix_len: 0, destination }]);
-            task_listing.extend_entries(self.list_inputs(task, &input_view, is_local, /* attempt_count */ 1)?);
+            task_listing.extend_entries(self.list_inputs(&input_view, is_local, /* attempt_count */ 1)?.0);
         }
         Ok(())
     }
@@ -156,8 +236,8 @@ impl StagingContext {
     }
 
     /// Journals a caveat, unless it is already recorded. The caveat is about `path`, which `task` reads.
-    fn record_caveat(&self, task: TaskId, caveat: OutputCaveat, path: &[u8]) {
-        let note = OutputNote { task, path: path.to_vec(), kind: OutputNoteKind::Caveat(caveat) };
+    fn record_caveat(&self, task: TaskId, caveat: OutputCaveat, path: Vec<u8>) {
+        let note = OutputNote { task, path, kind: OutputNoteKind::Caveat(caveat) };
         if self.committed_outputs.lock().add_note(&note) {
             self.journal.append_and_flush([journal::JournalEntry::Output(note)], None);
         }
@@ -166,11 +246,10 @@ impl StagingContext {
     /// Lists and hashes the files of `input_view`, in up to `MAX_READ_PASSES` passes.
     fn list_inputs(
         &self,
-        task: TaskId,
         input_view: &InputView,
         is_local: bool,
         attempt_count: u32,
-    ) -> Result<InputListing, TaskError> {
+    ) -> Result<(InputListing, InputCaveats), TaskError> {
         let inputs = input_view.inputs_to_list(&self.project_root);
         let mut pass = 1;
         loop {
@@ -185,18 +264,17 @@ impl StagingContext {
                     SETTLE_DELAY * retry_count.min(MAX_SETTLE_FACTOR),
                 )?,
             };
+            let caveats = RefCell::new(Vec::new());
             match input_view.build_listing(
                 local_files,
                 &self.project_root,
                 &self.hasher.for_task(),
                 is_local,
-                &|caveat, path| {
-                    self.record_caveat(task, caveat, path);
-                },
+                &|caveat, path| caveats.borrow_mut().push((caveat, path.to_vec())),
             ) {
                 // A file may have moved while it was being read, so list the files again.
                 Err(_) if pass < MAX_READ_PASSES => pass += 1,
-                result => return Ok(result?),
+                result => return Ok((result?, caveats.into_inner())),
             }
         }
     }

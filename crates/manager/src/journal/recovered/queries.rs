@@ -75,6 +75,12 @@ impl RecoveredState {
         })
     }
 
+    /// Returns true if a task is COMPLETED, but the journal lists no output of it.
+    pub fn has_completed_without_files(&self, task: TaskId) -> bool {
+        let has_completed = self.has_finished(task) && self.final_state(task) == Some(TaskLifecycle::Completed);
+        has_completed && self.committed_files.get(&task).is_none_or(Vec::is_empty)
+    }
+
     /// Returns true if a task's outcome has been fully reported.
     pub fn is_reported(&self, task: TaskId) -> bool {
         self.tasks.get(&task).is_some_and(RecoveredTask::is_reported)

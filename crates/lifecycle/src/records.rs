@@ -1,0 +1,111 @@
+//! Keeps the record of each batch file up to date with its batches.
+//!
+//! A failure here only costs reruns, so it is a warning.
+
+use std::io;
+use std::path::PathBuf;
+
+use titan_project::reuse::record::Record;
+use titan_project::reuse::record::store::{self, ProjectLocation, RecordStore};
+use titan_spec::batch::{Batch, BatchKind};
+use titan_store::specification::reject_legacy;
+use titan_store::{BatchStore, StoredBatch};
+
+use crate::frontend::Frontend;
+use crate::handle::BatchHandle;
+
+pub use store::RecordFile;
+
+/// Brings the record of a batch file up to date, before a batch of it starts. Returns the record if `is_needed`.
+pub(crate) fn open(batch: &Batch, store: &BatchStore, is_needed: bool, frontend: &dyn Frontend) -> Option<Record> {
+    let location = ProjectLocation::of_batch(batch)?;
+    let record = with_records(store, frontend, |records| {
+        // These batches are running, were killed, or are from an older release. Their project may have moved since.
+        let others = if records.contains(&location) { store.list_current() } else { store.list() };
+        let has_same_name =
+            |other: &&StoredBatch| other.header.as_ref().is_some_and(|header| header.name == batch.name);
+        for other in others.iter().rev().filter(has_same_name).filter(|other| !store::is_recorded(other)) {
+            match other.specification(&reject_legacy) {
+                Ok(specification) => add(records, other, specification.batch)?,
+                Err(_) => {
+                    let other_file = other.batch_file_info(|body| frontend.legacy_batch_file_info(body));
+                    if other_file
+                        .is_some_and(|other_file| ProjectLocation::new(&other_file.path, &batch.root) == location)
+                    {
+                        records.add_batch(&location, other, None)?;
+                    }
+                }
+            }
+        }
+        records.claim(&location)?;
+        if is_needed { records.load(&location) } else { Ok(Record::default()) }
+    });
+    is_needed.then(|| record.unwrap_or_default())
+}
+
+/// Like [`open`], for a batch that is about to run. Returns the record if the batch reuses results.
+pub(crate) fn open_for_run(batch: &Batch, store: &BatchStore, frontend: &dyn Frontend) -> Option<Record> {
+    open(batch, store, batch.settings.reuse_results, frontend)
+}
+
+/// Adds a batch that is about to be removed to its record, unless that has happened.
+pub fn save_before_removal(stored: &StoredBatch) {
+    if store::is_recorded(stored) || stored.batch_file_info(|_| None).is_none() {
+        return;
+    }
+    let store = BatchStore::new(titan_fs::parent_dir(&stored.path));
+    if let Ok(specification) = stored.specification(&reject_legacy) {
+        // The batch file may be unrelated to the current command, so a warning would only confuse.
+        let _ = RecordStore::lock(&store).and_then(|mut records| add(&mut records, stored, specification.batch));
+    }
+}
+
+/// Removes all records, unless `is_dry_run`, and returns them.
+pub fn remove_all(store: &BatchStore, is_dry_run: bool) -> io::Result<Vec<RecordFile>> {
+    if is_dry_run {
+        return Ok(store::list(store));
+    }
+    // Otherwise the next run would record the remaining batches anew.
+    for batch in store.list() {
+        save_before_removal(&batch);
+    }
+    let _lock = store.records_dir().exists().then(|| RecordStore::lock(store)).transpose()?;
+    let files = store::list(store);
+    files.iter().try_for_each(|file| std::fs::remove_file(&file.path)).map(|()| files)
+}
+
+impl BatchHandle {
+    /// Adds the batch to the record of its batch file, if it has one.
+    pub(crate) fn record_results(&self, batch: &Batch) {
+        if matches!(batch.kind, BatchKind::File(_)) {
+            with_records(&self.store(), &*self.frontend, |records| add(records, &self.stored, batch.clone()));
+        }
+    }
+
+    /// Makes `--reuse` ignore files and directories that Titan has just written for the user, such as a report.
+    pub fn record_exports(&self, paths: &[PathBuf]) {
+        let store = self.store();
+        if !paths.is_empty() && store.records_dir().exists() {
+            with_records(&store, &*self.frontend, |records| records.add_exports(paths));
+        }
+    }
+}
+
+fn add(records: &mut RecordStore, stored: &StoredBatch, batch: Batch) -> io::Result<()> {
+    ProjectLocation::of_batch(&batch).map_or(Ok(()), |location| records.add_batch(&location, stored, Some(batch)))
+}
+
+fn with_records<T>(
+    store: &BatchStore,
+    frontend: &dyn Frontend,
+    update: impl FnOnce(&mut RecordStore) -> io::Result<T>,
+) -> Option<T> {
+    let result = RecordStore::lock(store).and_then(|mut records| {
+        let result = update(&mut records);
+        for warning in &records.warnings {
+            frontend.warn(&format!("warning: {warning}"));
+        }
+        result
+    });
+    result.inspect_err(|error| frontend.warn(&format!("warning: cannot update the record for --reuse: {error}"))).ok()
+}

@@ -1,0 +1,98 @@
+//! `--only`, `--until` and `--force`: select the jobs and tasks of a batch file by name.
+
+mod only;
+
+use std::collections::BTreeSet;
+
+use titan_config::Diagnostic;
+use titan_config::templates::shell::quote_for_message;
+use titan_config::text::printable;
+
+use super::last_run::LastRun;
+use super::validate::reorder;
+use super::{BatchFile, JobEntry};
+use crate::batch::deferred::RowsError;
+use crate::batch::join::JoinError;
+use crate::batch::{Job, ReusePolicy};
+pub use only::only;
+
+#[derive(Debug, thiserror::Error)]
+pub enum SelectError {
+    #[error("{option}: unknown job '{job}'")]
+    UnknownJob { option: &'static str, job: String, hint: String },
+    /// `task` is the task number as the user typed it, and `count` is the job's number of tasks.
+    #[error("--only: job '{job}' has no task {task}")]
+    UnknownTask { job: String, task: String, count: u64 },
+    #[error("--only: cannot read the rows of '{job}': {source}")]
+    Rows { job: String, source: RowsError },
+    #[error("--only: the rows of '{job}' are needed now, but they come from another selected job")]
+    RowsFromSelectedJob { job: String },
+    #[error("--only: '{consumer}' needs the temporary outputs of '{producer}', which the project does not have")]
+    AbsentTemporary { consumer: String, producer: String },
+    #[error("--only: {0}")]
+    Join(#[from] JoinError),
+    #[error("--force: job '{0}' is not among the selected jobs")]
+    ForcedJobOmitted(String),
+}
+
+impl Diagnostic for SelectError {
+    fn hint(&self) -> Option<String> {
+        Some(match self {
+            Self::UnknownJob { hint, .. } => hint.clone(),
+            Self::Rows { .. } | Self::Join(_) => "run the earlier jobs first, or use --reuse instead".to_owned(),
+            Self::UnknownTask { count: 0, .. } => "the job's array is empty".to_owned(),
+            Self::UnknownTask { count, .. } => format!("use a task number from 1 to {count}"),
+            Self::RowsFromSelectedJob { .. } => "select whole jobs, or use --until".to_owned(),
+            Self::AbsentTemporary { consumer, .. } => {
+                let job = quote_for_message(consumer.as_bytes());
+                format!("use --until {job} --force {job} instead, which also runs what the job needs")
+            }
+            Self::ForcedJobOmitted(_) => "select the job too, or remove --force".to_owned(),
+        })
+    }
+}
+
+/// Returns the last run of a job, if it is known and complete.
+pub type LastRuns<'a> = &'a dyn Fn(&Job) -> Option<LastRun>;
+
+/// Reduces `file` to the named jobs, and the jobs and services that they depend on.
+pub fn until(mut file: BatchFile, names: &[String]) -> Result<BatchFile, SelectError> {
+    let targets = names.iter().map(|name| find_job(&file.entries, "--until", name)).collect::<Result<_, _>>()?;
+    let kept = with_dependencies(&file.entries, targets);
+    file.entries = reorder(file.entries, &Vec::from_iter(kept));
+    Ok(file)
+}
+
+/// Makes the named jobs run in spite of `--reuse`.
+pub fn force(file: &mut BatchFile, names: &[String]) -> Result<(), SelectError> {
+    for name in names {
+        let index = find_job(&file.entries, "--force", name)?;
+        let job = &mut file.entries[index].job;
+        // A service runs anyway, and its definition is part of the signatures of other jobs.
+        if job.service.is_none() {
+            job.reuse = ReusePolicy::Forced;
+        }
+    }
+    Ok(())
+}
+
+fn find_job(entries: &[JobEntry], option: &'static str, name: &str) -> Result<usize, SelectError> {
+    entries.iter().position(|entry| entry.job.name == name).ok_or_else(|| {
+        let names = entries.iter().map(|entry| entry.job.name.as_str());
+        let hint = match titan_config::suggest::closest_match(name, names.clone()) {
+            Some(suggestion) => format!("did you mean '{suggestion}'?"),
+            None => format!("available jobs: {}", names.collect::<Vec<_>>().join(", ")),
+        };
+        SelectError::UnknownJob { option, job: printable(name), hint }
+    })
+}
+
+/// Adds the direct and indirect dependencies of `jobs`.
+fn with_dependencies(entries: &[JobEntry], mut jobs: BTreeSet<usize>) -> BTreeSet<usize> {
+    let mut unvisited = Vec::from_iter(jobs.iter().copied());
+    while let Some(job) = unvisited.pop() {
+        let dependencies = entries[job].job.dependencies.iter().map(|dependency| dependency.job.0 as usize);
+        unvisited.extend(dependencies.filter(|upstream| jobs.insert(*upstream)));
+    }
+    jobs
+}

@@ -1,0 +1,285 @@
+//! `--only`: reduces a batch file to some jobs or tasks, which take their inputs from the project.
+//!
+//! A dependency between two jobs that are both selected as a whole is *intact*. Any other input from a job becomes a
+//! list of paths. Selected jobs still run in the order of the file's dependencies.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use titan_config::templates::Template;
+use titan_config::text::{pluralize, printable};
+use titan_manager::JobDependency;
+use titan_manager::journal::JournaledRows;
+use titan_proto::files::OutputPattern;
+use titan_proto::id::{JobId, TaskId};
+
+use super::{LastRuns, SelectError, find_job, with_dependencies};
+use crate::batch::{InputSpec, Job, JobValues, TaskArray};
+use crate::batch_file::last_run::LastRun;
+use crate::batch_file::temporary::input_templates;
+use crate::batch_file::validate::reorder;
+use crate::batch_file::{BatchFile, JobEntry};
+use crate::glob::{FileTree, LocalFiles};
+use crate::order::{DependencyScope, TaskOrder};
+use crate::paths::DeclaredInput;
+
+struct Selector<'a> {
+    file: BatchFile,
+    order: TaskOrder,
+    /// The task numbers of each selected job, as the user typed them. Empty for a whole job.
+    selected: BTreeMap<JobId, Vec<&'a str>>,
+    last_runs: LastRuns<'a>,
+}
+
+/// Reduces `file` to the jobs and tasks that `selectors` name (`JOB` or `JOB:N`), plus the services that they need.
+pub fn only<'a>(file: BatchFile, selectors: &'a [String], last_runs: LastRuns<'a>) -> Result<BatchFile, SelectError> {
+    let mut selected: BTreeMap<JobId, Vec<&str>> = BTreeMap::new();
+    let mut whole_jobs = Vec::new();
+    for selector in selectors {
+        let (name, number) = selector.split_once(':').map_or((&selector[..], None), |(name, text)| (name, Some(text)));
+        let job = JobId(find_job(&file.entries, "--only", name)? as u32);
+        selected.entry(job).or_default().extend(number);
+        whole_jobs.extend(number.is_none().then_some(job));
+    }
+    selected.extend(whole_jobs.into_iter().map(|job| (job, Vec::new())));
+    // Only rows matter here, so the number of tasks per row is irrelevant and set to 1.
+    let order = TaskOrder::new(file.entries.iter().map(|entry| (&entry.job, 1)), &JournaledRows::default());
+    Selector { file, order, selected, last_runs }.select()
+}
+
+impl Selector<'_> {
+    fn select(mut self) -> Result<BatchFile, SelectError> {
+        let jobs = Vec::from_iter(self.selected.keys().copied());
+        let inputs: Vec<_> = jobs.iter().map(|job| self.inputs_as_paths(*job)).collect::<Result<_, _>>()?;
+        for (&job, inputs) in jobs.iter().zip(inputs) {
+            self.select_tasks(job)?;
+            self.rewire(job, inputs);
+            self.check_temporary_inputs(job)?;
+        }
+        for (id, JobEntry { job, .. }) in (0..).map(JobId).zip(&mut self.file.entries) {
+            if !self.selected.contains_key(&id) {
+                job.dependencies.retain(|dependency| self.order.is_service(dependency.job));
+                job.inputs
+                    .retain(|input| !matches!(input, InputSpec::JobOutputs(_) | InputSpec::PartnerOutputs { .. }));
+            }
+        }
+        let kept = with_dependencies(&self.file.entries, jobs.iter().map(|job| job.0 as usize).collect());
+        self.file.entries = reorder(self.file.entries, &Vec::from_iter(kept));
+        Ok(self.file)
+    }
+
+    fn entry(&self, job: JobId) -> &JobEntry {
+        &self.file.entries[job.0 as usize]
+    }
+
+    fn is_whole(&self, job: JobId) -> bool {
+        self.selected.get(&job).is_some_and(Vec::is_empty)
+    }
+
+    fn is_intact(&self, job: JobId, upstream: JobId) -> bool {
+        self.is_whole(job) && self.is_whole(upstream)
+    }
+
+    /// Returns `true` if a job's rows are still read at run time, because all jobs that they come from run.
+    fn stays_deferred(&self, id: JobId) -> bool {
+        let Job { values: JobValues::Deferred(array), dependencies, .. } = &self.entry(id).job else { return false };
+        let joined_jobs =
+            dependencies.iter().filter(|dependency| dependency.is_per_task).map(|dependency| dependency.job);
+        array.definition.producers().into_iter().chain(joined_jobs).all(|upstream| self.is_intact(id, upstream))
+    }
+
+    /// Returns the outputs that `job` gets from other jobs without an intact dependency, as ordinary inputs.
+    fn inputs_as_paths(&mut self, job: JobId) -> Result<Vec<InputSpec>, SelectError> {
+        let selected = &self.entry(job).job;
+        // With `sync = true`, the job also reads the outputs of every job that it waits for as a whole.
+        let is_entire_input = |(upstream, scope): (&JobId, &DependencyScope)| {
+            let is_synced = selected.sync.is_some() && *scope == DependencyScope::AllTasks;
+            (is_synced || selected.inputs.contains(&InputSpec::JobOutputs(*upstream))).then_some(*upstream)
+        };
+        let mut entire_jobs: Vec<JobId> = self.order.ancestors(job).iter().filter_map(is_entire_input).collect();
+        entire_jobs.retain(|upstream| !self.is_intact(job, *upstream));
+        let mut upstream_jobs: BTreeSet<JobId> = selected.input_jobs().chain(entire_jobs.iter().copied()).collect();
+        upstream_jobs.retain(|upstream| !self.is_intact(job, *upstream));
+        for upstream in &upstream_jobs {
+            self.read_rows_now(*upstream, job)?;
+        }
+        if !self.stays_deferred(job) {
+            self.read_rows_now(job, job)?;
+        }
+        // A job that runs again may produce other files than last time.
+        let last_run =
+            |job: &JobId| (self.last_runs)(&self.entry(*job).job).filter(|_| !self.selected.contains_key(job));
+        let runs: BTreeMap<JobId, LastRun> =
+            upstream_jobs.iter().map(|job| (*job, last_run(job).unwrap_or_default())).collect();
+        let outputs_of = |task: TaskId| {
+            let entry = self.entry(task.job);
+            let (values, task_number) = entry.task_values_and_number(task.index);
+            let (run, base_dir) = (&runs[&task.job], &self.file.base_dir);
+            let outputs = entry.job.outputs.iter();
+            outputs.flat_map(move |output| run.narrow(output.bind(&values, task_number), &values, base_dir))
+        };
+        let tasks_of = |job: JobId| (0..self.entry(job).array().count() as u32).map(move |index| TaskId { job, index });
+        let mut inputs: Vec<InputSpec> =
+            entire_jobs.into_iter().flat_map(tasks_of).flat_map(outputs_of).map(InputSpec::Path).collect();
+        let Job { inputs: declared_inputs, dependencies, .. } = &self.entry(job).job;
+        for input in declared_inputs {
+            let InputSpec::PartnerOutputs { dependency_index } = *input else { continue };
+            if self.is_intact(job, dependencies[dependency_index].job) {
+                continue;
+            }
+            let mut paths: Vec<Vec<Template>> = Vec::new();
+            let mut known_keys = BTreeMap::new();
+            let mut keys = Vec::new();
+            for (key, partners) in tasks_of(job).map(|task| self.order.partners(task, dependency_index)) {
+                keys.push(*known_keys.entry(key).or_insert_with(|| {
+                    paths.push(self.order.list(&partners).flat_map(outputs_of).collect());
+                    paths.len() as u32 - 1
+                }));
+            }
+            inputs.push(InputSpec::PathsByKey { keys, paths });
+        }
+        Ok(inputs)
+    }
+
+    /// If a job's array is deferred, reads it from its producers' last outputs, or else from all existing files.
+    /// `selected_job` is the one that needs the rows.
+    fn read_rows_now(&mut self, id: JobId, selected_job: JobId) -> Result<(), SelectError> {
+        let job = &self.entry(id).job;
+        let JobValues::Deferred(deferred) = &job.values else { return Ok(()) };
+        let producers = deferred.definition.producers();
+        let mut joined_jobs = job.dependencies.iter().filter(|dependency| dependency.is_per_task);
+        if (self.selected.contains_key(&id) && producers.iter().any(|producer| self.selected.contains_key(producer)))
+            || joined_jobs.any(|dependency| self.stays_deferred(dependency.job))
+        {
+            return Err(SelectError::RowsFromSelectedJob { job: job.name.clone() });
+        }
+        let runs: BTreeMap<JobId, Option<LastRun>> =
+            producers.into_iter().map(|producer| (producer, (self.last_runs)(&self.entry(producer).job))).collect();
+        let is_absent = |(producer, run): &(&JobId, &Option<LastRun>)| {
+            self.order.is_temporary(**producer) && run.as_ref().is_none_or(|run| !run.absent_paths.is_empty())
+        };
+        let rows = if let Some((producer, _)) = runs.iter().find(is_absent) {
+            // The last run of a job that does not run again has its rows.
+            let last_run = (self.last_runs)(job).filter(|_| !self.selected.contains_key(&id));
+            last_run.ok_or_else(|| self.absence_error(selected_job, *producer))?.outputs_by_row.into_keys().collect()
+        } else {
+            let tree_of = |producer| -> Box<dyn FileTree> {
+                match &runs[&producer] {
+                    Some(run) => Box::new(run.tree(&self.file.base_dir)),
+                    None => Box::new(LocalFiles(&self.file.base_dir)),
+                }
+            };
+            let rows = deferred.read(&tree_of, &|job| self.order.job_name(job).to_owned());
+            rows.map_err(|source| SelectError::Rows { job: job.name.clone(), source })?
+        };
+        let array = TaskArray::from_rows(rows);
+        if runs.values().any(Option::is_none) {
+            self.file.warnings.push(format!(
+                "--only takes the {} of '{}' from the existing files, including any that an earlier run has left; \
+                 --reuse takes only the current ones",
+                pluralize(array.count(), "row"),
+                self.order.job_name(id)
+            ));
+        }
+        self.file.entries[id.0 as usize].job.values = JobValues::Array(array.clone());
+        Ok(self.order.set_rows(id, Arc::new(array))?)
+    }
+
+    fn select_tasks(&mut self, id: JobId) -> Result<(), SelectError> {
+        let job = &mut self.file.entries[id.0 as usize].job;
+        let JobValues::Array(array) = &mut job.values else { return Ok(()) };
+        let count = array.total_count();
+        let parse = |text: &&str| {
+            let number = text.parse::<u64>().ok().filter(|number| (1..=count).contains(number));
+            let position = number.and_then(|number| u32::try_from(number - 1).ok());
+            position.ok_or_else(|| SelectError::UnknownTask { job: job.name.clone(), task: printable(text), count })
+        };
+        let positions: BTreeSet<u32> = self.selected[&id].iter().map(parse).collect::<Result<_, _>>()?;
+        array.selected_positions = positions.into_iter().collect();
+        Ok(())
+    }
+
+    /// Replaces the dependencies that are not intact with `path_inputs`, and with a wait for each selected ancestor.
+    fn rewire(&mut self, id: JobId, path_inputs: Vec<InputSpec>) {
+        let is_kept = |upstream: JobId| self.order.is_service(upstream) || self.is_intact(id, upstream);
+        let mut job = self.entry(id).job.clone();
+        let old_dependencies = job.dependencies.clone();
+        let new_index = |index: usize| old_dependencies[..index].iter().filter(|other| is_kept(other.job)).count();
+        job.dependencies.retain(|dependency| is_kept(dependency.job));
+        job.inputs.retain_mut(|input| match input {
+            InputSpec::JobOutputs(upstream) => self.is_intact(id, *upstream),
+            InputSpec::PartnerOutputs { dependency_index } => {
+                let upstream = old_dependencies[*dependency_index].job;
+                *dependency_index = new_index(*dependency_index);
+                self.is_intact(id, upstream)
+            }
+            _ => true,
+        });
+        job.inputs.extend(path_inputs);
+        if let JobValues::Deferred(array) = &mut job.values {
+            array.implied_dependencies =
+                new_index(array.implied_dependencies.start)..new_index(array.implied_dependencies.end);
+        }
+        // The ancestors of a dependency that is intact are ordered through it.
+        let mut unordered: BTreeSet<JobId> = BTreeSet::new();
+        for dependency in old_dependencies.iter().filter(|dependency| !self.is_intact(id, dependency.job)) {
+            unordered.extend(self.order.ancestors(dependency.job).keys().chain([&dependency.job]));
+        }
+        unordered.retain(|upstream| self.selected.contains_key(upstream) && !self.order.is_service(*upstream));
+        let dependencies = unordered.into_iter().map(JobDependency::on_entire_job);
+        let dependencies: Vec<JobDependency> = dependencies.filter(|new| !job.dependencies.contains(new)).collect();
+        job.dependencies.extend(dependencies);
+        self.file.entries[id.0 as usize].job = job;
+    }
+
+    /// Fails if the selected tasks of a job read a temporary output that is absent.
+    fn check_temporary_inputs(&self, id: JobId) -> Result<(), SelectError> {
+        let consumer = &self.entry(id).job;
+        for producer in self.order.ancestors(id).keys().filter(|producer| !self.is_whole(**producer)) {
+            let job = &self.entry(*producer).job;
+            if !job.temporary_for.as_ref().is_some_and(|consumers| consumers.contains(&consumer.name)) {
+                continue;
+            }
+            let is_available = match (self.last_runs)(job) {
+                // The selected tasks of the producer may write all that is missing.
+                _ if self.selected.contains_key(producer) => true,
+                Some(run) => run.absent_paths.is_empty() || !reads_any(self.entry(id), &run.absent_paths),
+                None => false,
+            };
+            if !is_available {
+                return Err(self.absence_error(id, *producer));
+            }
+        }
+        Ok(())
+    }
+
+    fn absence_error(&self, consumer: JobId, producer: JobId) -> SelectError {
+        let name = |job| self.order.job_name(job).to_owned();
+        SelectError::AbsentTemporary { consumer: name(consumer), producer: name(producer) }
+    }
+}
+
+/// Returns `true` if a selected task has one of `paths` as an input.
+fn reads_any(entry: &JobEntry, paths: &BTreeSet<Vec<u8>>) -> bool {
+    let covers_any = |input: DeclaredInput| {
+        let pattern = OutputPattern { text: input.local_path, is_glob: input.is_glob };
+        let prefix = pattern.literal_prefix();
+        let mut candidates = paths.range(prefix.to_vec()..).take_while(|path| path.starts_with(prefix));
+        pattern.text == b"." || candidates.any(|path| pattern.covers(path))
+    };
+    let task_reads_any = |index| {
+        let (values, number) = entry.task_values_and_number(index);
+        let keyed = entry.job.inputs.iter().flat_map(|input| match input {
+            InputSpec::PathsByKey { keys, paths } => &paths[keys[number as usize - 1] as usize][..],
+            _ => &[],
+        });
+        let expand = |path: &Template| {
+            let text = path.expand_path(&values, number);
+            DeclaredInput::new(&text, path.has_glob()).or_else(|_| DeclaredInput::from_any_path(&text)).ok()
+        };
+        input_templates(&entry.job).chain(keyed).filter_map(expand).any(covers_any)
+    };
+    entry.job.sync.is_some()
+        || entry.job.shared_inputs.iter().cloned().any(covers_any)
+        || (0..entry.array().count() as u32).any(task_reads_any)
+}
