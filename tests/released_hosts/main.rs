@@ -6,6 +6,7 @@
 
 mod raft_releases;
 mod release_0_2;
+mod reuse;
 
 use std::fs;
 use std::path::PathBuf;

@@ -10,7 +10,7 @@ use crate::suite::{MEMORY, Suite, TIME};
 
 /// Number of rows that Snakemake runs. It is small because Snakemake is slow to start jobs.
 const RUN_ROW_COUNT: u32 = 200;
-const RERUN_ROW_COUNT: u32 = 5_000;
+const RERUN_ROW_COUNT: u32 = 10_000;
 const GROWTH_ROW_COUNT: u32 = 3_000;
 const GROWTH_FACTOR: u32 = 10;
 const ROWS_PER_SAMPLE: u32 = 10;

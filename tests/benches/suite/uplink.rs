@@ -48,7 +48,7 @@ const PRINT_ARGS: [&str; 5] = ["map", "-s", "cat ~/{}", ":::", "data"];
 /// Runs a case, verifies its results and returns its limit.
 type Case = fn(&mut Run) -> Limit;
 
-const CASES: [(&str, Case); 22] = [
+const CASES: [(&str, Case); 24] = [
     ("csv-input", csv_input),
     ("csv-output", csv_output),
     ("csv-stdout", csv_stdout),
@@ -63,6 +63,8 @@ const CASES: [(&str, Case); 22] = [
     ("small-files", small_files),
     ("shared-input", shared_input),
     ("chains", chains),
+    ("temporary", temporary_outputs),
+    ("rerun", unchanged_rerun),
     ("slow-output", slow_output),
     ("first-task", first_task),
     ("mandelbrot", mandelbrot),
@@ -569,6 +571,40 @@ fn chains(run: &mut Run) -> Limit {
         assert_checksum(&c, &b);
     }
     Limit(Direction::Up, 20 * MB)
+}
+
+/// Only a small result is needed from 40 MB of intermediate files. An attached batch downloads them all the same.
+fn temporary_outputs(run: &mut Run) -> Limit {
+    let array = format!("array = {{ n = {{ range = [1, {CHAIN_COUNT}] }} }}");
+    let batch_file = format!(
+        "[[job]]\nname = 'a'\n{array}\nshell = 'head -c {INTERMEDIATE_BYTES} /dev/urandom > a{{n}}'\n\
+         outputs = ['a{{n}}']\ntemporary = true\n\
+         [[job]]\nname = 'b'\n{array}\nshell = 'wc -c < a{{n}} > b{{n}}'\noutputs = ['b{{n}}']\n\
+         inputs = [{{ job = 'a', by = ['n'] }}]\n"
+    );
+    run.write("temporary.toml", batch_file.as_bytes());
+    run.start_measuring();
+    run.run_batch(&["batch", "temporary.toml"]);
+    for chain in 1..=CHAIN_COUNT {
+        assert_eq!(run.read(&format!("b{chain}")).trim_ascii(), INTERMEDIATE_BYTES.to_string().as_bytes());
+        assert!(!run.testbed.client().work_dir().join(format!("a{chain}")).exists(), "a{chain} remains");
+    }
+    match run.mode {
+        Mode::Attached => Limit(Direction::Both, CHAIN_COUNT * INTERMEDIATE_BYTES + 5 * MB),
+        Mode::Detached => Limit(Direction::Both, 3 * MB),
+    }
+}
+
+/// The first run is local, so the hosts have none of the files.
+fn unchanged_rerun(run: &mut Run) -> Limit {
+    let batch_file = "[[job]]\nname = 'a'\ninputs = ['data']\nshell = 'echo a; cp data copy'\noutputs = ['copy']\n\
+                      [[job]]\nname = 'b'\ninputs = [{ job = 'a' }]\nshell = 'echo b; cksum copy > sum'\noutputs = ['sum']\n";
+    run.write("data", &random_file());
+    run.write("rerun.toml", batch_file.as_bytes());
+    run_checked(run.titan(&["batch", "--local", "rerun.toml"]));
+    run.start_measuring();
+    assert!(run.run_batch(&["batch", "--reuse", "rerun.toml"]).is_empty(), "a task has run");
+    Limit(Direction::Both, 3 * MB / 2)
 }
 
 /// The download of one task's output takes much longer than the other tasks, which must not cause a second attempt.

@@ -22,7 +22,7 @@ fn rows_are_only_this_runs_outputs() {
         assert_eq!(printed(&env, "--set n=2"), "1 2");
         assert!(env.run_titan("tasks").stdout_text().contains("parts/2"));
         assert_eq!(printed(&env, "--only join"), "1 2");
-        env.run_titan("clean --force").assert_exit_code(0);
+        env.run_titan("clean --force --records").assert_exit_code(0);
         run(&env, "--only join").assert_stderr_contains("takes the 3 rows of 'encode' from the existing files");
     }
 }
@@ -90,7 +90,7 @@ fn detached_batch_fans_out_after_a_failover_and_is_reusable() {
     );
     env.write("wait.sh", env.blocking_script());
     write_shell_cluster(&env, &THREE_HOSTS, 1);
-    run(&env, "--cluster c.toml --detach");
+    env.run_titan("batch b.toml --cluster c.toml --detach").assert_exit_code(0);
     wait_for_task_counts(&env, 0, 1);
     kill_leader(&env);
     env.unblock_tasks();
@@ -106,7 +106,7 @@ fn detached_row_needs_a_file_that_was_uploaded_or_produced() {
     env.write("ref", "uploaded\n");
     env.write("other", "only local\n");
     write_shell_cluster(&env, &["a"], 1);
-    run(&env, "--cluster c.toml --detach");
+    env.run_titan("batch b.toml --cluster c.toml --detach").assert_exit_code(0);
     let output = env.run_titan("attach").assert_exit_code(1);
     assert_eq!(output.assert_stderr_contains("input 'other' was neither uploaded").stdout_text(), "uploaded\n");
 }

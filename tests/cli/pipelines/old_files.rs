@@ -1,6 +1,6 @@
 //! Tests that a file from an earlier run is never taken for this run's without a warning.
 
-use super::{printed, project, run};
+use super::{ON_HOST, printed, project, run, sh, with_host};
 
 const WARNING: &str = "from an earlier run";
 const COUNT: &str = "name = 'count' | array = { s = ['new'] } | shell = 'echo {s} > n/{s}'";
@@ -120,4 +120,30 @@ fn shared_input_that_a_dependency_produces_needs_no_old_version() {
     let read = "name = 'b' | after = ['count'] | shared_inputs = ['n/new'] | shell = 'cat n/new'";
     let env = project("", &[&format!("{COUNT} | outputs = ['n/{{s}}']"), read]);
     assert_eq!(["", "--reuse"].map(|options| printed(&env, options)), ["new", ""]);
+}
+
+#[test]
+fn removed_row_of_a_sync_job_without_outputs_is_named() {
+    let each = "name = 'each' | array = { s = { lines = 'values' } } | shell = 'mkdir -p n; echo {s} > n/{s}.txt'";
+    let gather = "name = 'gather' | after = ['each'] | shell = 'sh gather.sh'";
+    let env = with_host(project("defaults = { sync = true }", &[each, gather]));
+    env.write("gather.sh", "cat n/*.txt");
+    env.write("values", "good\nold\n");
+    run(&env, ON_HOST);
+    env.write("values", "good\n");
+    run(&env, &format!("{ON_HOST} --reuse")).assert_stderr_contains(&format!("{WARNING}: n/old.txt\n"));
+}
+
+#[test]
+fn deletion_of_source_data_is_never_advised() {
+    let link = "name = 'a' | inputs = ['raw/data'] | shell = 'ln -s ../raw/data n/first' | outputs = ['n/first']";
+    let read = "name = 'b' | inputs = [{ job = 'a' }] | shell = 'cat n/first > result' | outputs = ['result']";
+    let index = "name = 'a' | inputs = ['raw'] | shell = 'cksum raw/data > raw/index' | outputs = ['raw']";
+    for jobs in [&[link, read][..], &[index]] {
+        let env = with_host(project("", jobs));
+        sh(&env, "mkdir raw; echo original > raw/data");
+        for options in ["", "--reuse"] {
+            run(&env, &format!("{ON_HOST} {options}")).assert_stderr_excludes("delete");
+        }
+    }
 }

@@ -1,13 +1,6 @@
 //! Tests which tasks `--reuse` runs, and what its dry run says.
 
-use titan_tests::test_env::TestEnv;
-
-use super::{printed, project, run};
-
-fn predictions(env: &TestEnv, options: &str) -> Vec<String> {
-    let text = run(env, &format!("--reuse --dry-run {options}")).stdout_text();
-    text.lines().filter_map(|line| line.strip_prefix("# ")).map(str::to_owned).collect()
-}
+use super::{predictions, printed, project, run};
 
 #[test]
 fn inherited_variable_counts_if_the_script_names_it() {
@@ -76,7 +69,7 @@ fn under_sync_only_outputs_and_the_batch_file_do_not_count() {
     env.write("plot", "edited");
     assert_eq!(printed(&env, "--reuse"), "blue");
     env.write("module.py", "");
-    assert_eq!(predictions(&env, "")[0], "train: will run: the project or its shared inputs have changed");
+    assert_eq!(predictions(&env, "")[0], "train: will run: module.py is new");
     assert_eq!(printed(&env, "--reuse"), "blue,train");
 }
 

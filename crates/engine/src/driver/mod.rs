@@ -286,6 +286,12 @@ impl<'a> BatchDriver<'a> {
         if is_cancelled {
             self.cancel();
         }
+        if self.is_finished() {
+            let hosts = self.pending_supervisors.iter().filter(|supervisor| !supervisor.is_retired);
+            for host in hosts.map(|supervisor| supervisor.id).collect::<Vec<_>>() {
+                self.notify(&Notification::HostUnneeded { host });
+            }
+        }
         let mut join_set = JoinSet::new();
         self.spawn_supervisors(&mut join_set);
         let exit = self.run_event_loop(&mut join_set, shutdown).await;

@@ -21,16 +21,6 @@ enum BatchMode {
     Detached,
 }
 
-impl BatchMode {
-    /// Returns the option for a second run. A batch that its hosts manage does not support `--reuse`.
-    fn rerun_option(self) -> &'static str {
-        match self {
-            Self::Attached => "--reuse",
-            Self::Detached => "--fresh",
-        }
-    }
-}
-
 /// Checksums of files, keyed by relative path.
 type FileChecksums = BTreeMap<PathBuf, u32>;
 
@@ -135,7 +125,7 @@ fn assert_samples_match_snakemake(mode: BatchMode) {
     pipeline.write_source("samples.csv", &rows.collect::<String>());
     let expected = pipeline.run_snakemake("min_quality=20");
     assert_eq!(count_files_in(&expected, "merged"), 2);
-    let output = pipeline.assert_titan_produces(&[mode.rerun_option(), "--json"], &expected);
+    let output = pipeline.assert_titan_produces(&["--reuse", "--json"], &expected);
     if matches!(mode, BatchMode::Attached) {
         assert_eq!(output.single_json_object()["reused"], 3, "only the merge of liver and the report should run");
     }
@@ -149,7 +139,7 @@ fn assert_transcode_matches_snakemake(mode: BatchMode) {
     }
     let Some(pipeline) = ExamplePipeline::start("transcode", &["transcode.toml"], mode) else { return };
     for (variable, option, part_count) in
-        [("part_seconds=1", "--fresh", 5), ("part_seconds=2", mode.rerun_option(), 3), ("part_seconds=3", "--fresh", 2)]
+        [("part_seconds=1", "--fresh", 5), ("part_seconds=2", "--reuse", 3), ("part_seconds=3", "--fresh", 2)]
     {
         let expected = pipeline.run_snakemake(variable);
         assert_eq!(count_files_in(&expected, "encoded"), part_count);

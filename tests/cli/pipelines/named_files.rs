@@ -1,0 +1,93 @@
+//! Tests how `--reuse` treats the files that a task does not declare.
+
+use super::{ON_HOST, predictions, printed, project, run, sh, with_host};
+
+const CAVEAT: &str = "cannot see what the reused tasks";
+
+#[test]
+fn changed_file_counts_however_the_command_names_it() {
+    for (command, path) in [
+        ("sh data/train", "data/train"),
+        ("sh ../train", "../train"),
+        ("cd data && sh *", "data/train"),
+        ("sh WORK/data/train' | outputs = ['b.log'] | setup = 'touch b.log", "data/train"),
+    ] {
+        let env = project("", &[&format!("name = 'a' | shell = '{command}'")]);
+        env.write("b.toml", env.read_text("b.toml").replace("WORK/", &env.path("").display().to_string()));
+        env.write(path, "echo old");
+        assert_eq!([printed(&env, ""), printed(&env, "--reuse")], ["old", ""], "{command}");
+        env.write(path, "echo new");
+        assert!(predictions(&env, "")[0].ends_with("train has changed"), "{command}");
+        assert_eq!(printed(&env, "--reuse"), "new", "{command}");
+    }
+}
+
+#[test]
+fn multiplication_names_no_file() {
+    let env = project("", &["name = 'a' | shell = 'echo $((2 * 3))'"]);
+    run(&env, "");
+    env.write("unrelated", "");
+    assert_eq!(printed(&env, "--reuse"), "");
+}
+
+#[test]
+fn glob_counts_a_file_that_is_moved_in_or_linked() {
+    for add in ["mv incoming/s2 data/", "mkdir data/s2; ln -s $PWD/incoming/s2/reads data/s2/"] {
+        let env = project("", &["name = 'a' | shell = 'cat data/*/reads'"]);
+        env.write("data/s1/reads", "one\n");
+        env.write("incoming/s2/reads", "two\n");
+        run(&env, "");
+        sh(&env, add);
+        assert_eq!(predictions(&env, ""), ["a: will run: data/s2/reads is new"]);
+        assert_eq!(printed(&env, "--reuse"), "one,two");
+    }
+}
+
+#[test]
+fn task_whose_script_changed_while_it_waited_is_not_reused() {
+    // The first task stands in for a user who edits the script.
+    let env = project("", &["name = 'a' | array = { n = [1, 2] } | shell = 'sh model.sh; sh edit.sh'"]);
+    env.write("model.sh", "echo good");
+    env.write("edit.sh", "test -e edited || { touch edited; echo echo experiment > model.sh; }");
+    assert_eq!(printed(&env, "-j1"), "experiment,good");
+    env.write("model.sh", "echo good");
+    assert_eq!(predictions(&env, "")[1], "a:2: will run: model.sh changed while it last ran");
+    assert_eq!(printed(&env, "--reuse -j1"), "good,good");
+}
+
+#[test]
+fn summary_says_once_that_undeclared_reads_are_not_seen() {
+    let declared = "name = 'c' | shell = 'touch o' | outputs = ['o']";
+    let env = project("", &["name = 'a' | shell = 'true'", "name = 'b' | shell = 'true'", declared]);
+    run(&env, "").assert_stderr_excludes(CAVEAT);
+    run(&env, "--reuse").assert_stderr_count(1, CAVEAT);
+    run(&env, "--reuse --only c").assert_stderr_excludes(CAVEAT);
+}
+
+#[test]
+fn task_that_left_its_files_on_a_host_runs_again_locally() {
+    let env = with_host(project("", &["name = 'note' | shell = 'echo ran; echo hello > note.txt'"]));
+    assert_eq!([printed(&env, ON_HOST), printed(&env, &format!("{ON_HOST} --reuse"))], ["ran", ""]);
+    assert!(!env.path("note.txt").exists());
+    run(&env, "--local --reuse").assert_stderr_contains("running note: it left its files on alpha");
+    assert_eq!(env.read_text("note.txt"), "hello\n");
+}
+
+#[test]
+fn python_cache_in_a_directory_input_does_not_count() {
+    let env = project("", &["name = 'a' | inputs = ['tools'] | shell = 'echo a'"]);
+    env.write("tools/__init__.py", "");
+    run(&env, "");
+    env.write("tools/__pycache__/__init__.cpython-312.pyc", "");
+    assert_eq!(printed(&env, "--reuse"), "");
+}
+
+#[test]
+fn report_and_fetched_files_do_not_count_under_sync() {
+    let good = "name = 'good' | shell = 'echo good; touch out' | outputs = ['out']";
+    let bad = "name = 'bad' | shell = 'touch partial; false' | outputs = ['partial'] | retries = 0";
+    let env = project("defaults = { sync = true }", &[good, bad]);
+    env.run_titan("batch b.toml").assert_exit_code(1);
+    sh(&env, "$titan report && $titan fetch");
+    assert_eq!(predictions(&env, "")[0], "good: reused");
+}

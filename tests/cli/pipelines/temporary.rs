@@ -1,0 +1,142 @@
+//! Tests jobs with `temporary = true`.
+
+use rustix::process::Signal;
+use titan_tests::test_env::{TestEnv, TestProcess, WAIT_TIMEOUT};
+use titan_tests::testbed::wait_until;
+
+use super::{ALL_MODES, DETACHED, predictions, printed, project, run, sh, sorted_lines, try_run, with_host};
+
+const MAKE: &str =
+    "name = 'make' | inputs = ['in'] | shell = 'echo make; cp in tmp/t' | outputs = ['tmp/t'] | temporary = true";
+
+/// Returns a project in which `use` copies the temporary file `tmp/t` to `out`, once the script `~/hook` succeeds.
+fn pair() -> TestEnv {
+    let env = project(
+        "",
+        &[
+            MAKE,
+            "name = 'use' | inputs = [{ job = 'make' }] | shell = 'sh HOOK && echo use && cp tmp/t out' | outputs = ['out'] | retries = 0",
+        ],
+    );
+    // The indirection keeps the hook out of the task's signature.
+    let call = env.write("call", format!(". {}", env.home().join("hook").display()));
+    env.write("b.toml", env.read_text("b.toml").replace("HOOK", call.to_str().unwrap()));
+    env.write("in", "1\n");
+    set_hook(&env, "true");
+    with_host(env)
+}
+
+fn set_hook(env: &TestEnv, script: &str) {
+    std::fs::write(env.home().join("hook"), script).unwrap();
+}
+
+#[test]
+fn every_kind_of_consumer_gets_the_files_and_none_remains() {
+    for mode in ALL_MODES {
+        for keys in [
+            "inputs = [{ job = 'make' }] | shell = 'cat tmp/t > out'",
+            "after = ['make'] | inputs = ['tmp/t'] | shell = 'cat tmp/t > out'",
+            "after = ['make'] | stdin = 'tmp/t' | shell = 'cat > out'",
+            "after = ['make'] | sync = true | shell = 'cat tmp/t > out'",
+            "array = { n = { lines = 'tmp/t', from = 'make' } } | shell = 'echo {n} > out'",
+            "array = { f = { glob = 'tmp/*', from = 'make' } } | inputs = ['{f}'] | shell = 'cat {f} > out'",
+        ] {
+            let env = with_host(project("", &[MAKE, &format!("name = 'use' | outputs = ['out'] | {keys}")]));
+            let run_and_read = |input: &str| {
+                env.write("in", input);
+                let output = run(&env, &format!("{mode} --reuse"));
+                output.assert_stderr_excludes("warning");
+                assert!(!env.path("tmp/t").exists(), "{mode} {keys}");
+                output.stdout_text() + &env.read_text("out")
+            };
+            assert_eq!(["1\n", "1\n", "2\n"].map(run_and_read), ["make\n1\n", "1\n", "make\n2\n"], "{mode} {keys}");
+        }
+    }
+}
+
+#[test]
+fn producer_runs_again_only_for_a_consumer_that_runs() {
+    for mode in ALL_MODES {
+        let env = pair();
+        run(&env, mode);
+        assert_eq!(predictions(&env, mode), ["make: reused", "use: reused"]);
+        // An old file of the same name does not pass for the output.
+        sh(&env, "rm out; mkdir -p tmp; echo old > tmp/t");
+        assert_eq!(predictions(&env, mode)[0], "make: will run: 'use' needs its temporary outputs");
+        assert_eq!(printed(&env, &format!("{mode} --reuse")), "make,use");
+        assert_eq!(env.read_text("out"), "1\n");
+    }
+}
+
+#[test]
+fn files_are_kept_until_every_consumer_in_the_file_has_completed() {
+    for mode in ALL_MODES {
+        let env = pair();
+        assert_eq!(printed(&env, &format!("{mode} --until make")), "make");
+        assert_eq!(env.read_text("tmp/t"), "1\n");
+        assert_eq!(printed(&env, &format!("{mode} --reuse")), "use");
+        assert!(!env.path("tmp/t").exists(), "{mode}");
+
+        set_hook(&env, "false");
+        try_run(&env, mode).assert_exit_code(1);
+        assert_eq!(env.read_text("tmp/t"), "1\n", "{mode}");
+        set_hook(&env, "true");
+        assert_eq!(sorted_lines(&sh(&env, "$titan resume --retry-failed")), "use", "{mode}");
+        assert!(!env.path("tmp/t").exists(), "{mode}");
+    }
+}
+
+#[test]
+fn interrupted_batch_keeps_the_files_for_its_resume() {
+    let env = pair();
+    set_hook(&env, &format!("touch {}; sleep 600", env.path("begun").display()));
+    let mut titan = TestProcess::spawn(&mut env.titan_command("batch b.toml"));
+    wait_until(WAIT_TIMEOUT, "the consumer runs", || env.path("begun").exists());
+    titan.send_signal(Signal::TERM);
+    titan.wait();
+    set_hook(&env, "true");
+    assert_eq!(sorted_lines(&sh(&env, "$titan resume")), "use");
+    assert!(!env.path("tmp/t").exists());
+}
+
+#[test]
+fn only_unchanged_files_of_the_task_are_removed() {
+    let env = pair();
+    env.write("tmp/mine", "");
+    run(&env, "");
+    assert!(env.path("tmp/mine").exists() && !env.path("tmp/t").exists());
+    set_hook(&env, &format!("echo edited > {}", env.path("tmp/t").display()));
+    run(&env, "");
+    assert_eq!(env.read_text("tmp/t"), "edited\n");
+}
+
+#[test]
+fn detached_batch_leaves_a_local_file_of_the_same_name_alone() {
+    let env = pair();
+    env.write("tmp/t", "old\n");
+    run(&env, DETACHED);
+    assert_eq!(["tmp/t", "out"].map(|path| env.read_text(path)), ["old\n", "1\n"]);
+}
+
+#[test]
+fn only_a_consumer_without_the_files_suggests_until() {
+    let env = pair();
+    run(&env, "");
+    for script in ["true", "mkdir -p tmp; echo old > tmp/t"] {
+        sh(&env, script);
+        try_run(&env, "--only use").assert_exit_code(2).assert_stderr_contains("--until use");
+    }
+}
+
+#[test]
+fn job_needs_outputs_and_a_consumer() {
+    let order_only = "name = 'use' | after = ['make'] | inputs = ['b.toml'] | shell = 'true'";
+    for (jobs, message) in [
+        ([MAKE, order_only], "no job reads"),
+        (["name = 'make' | shell = 'true' | temporary = true", order_only], "outputs"),
+    ] {
+        let env = project("", &jobs);
+        env.write("in", "");
+        try_run(&env, "--check").assert_exit_code(2).assert_stderr_contains(message);
+    }
+}
