@@ -230,6 +230,7 @@ fn schema_defines_exactly_the_expected_objects() {
             "clean.cache",
             "clean.host",
             "clean.kept",
+            "clean.record",
             "control",
             "diagnostics",
             "event",

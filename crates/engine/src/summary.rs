@@ -5,10 +5,7 @@ use std::time::{Duration, Instant};
 
 use kernels::SinkReport;
 use serde_json::{Map, Value, json};
-use titan_config::text::pluralize;
 use titan_manager::BatchCompletion;
-use titan_project::reuse::RerunReason;
-use titan_proto::id::TaskId;
 use titan_store::failures::FailureGroup;
 use titan_store::json;
 use titan_store::naming::TaskNaming;
@@ -119,10 +116,4 @@ fn failure_json(failure: &FailureGroup, naming: &TaskNaming) -> Value {
     let job_ids: Vec<u32> = failure.tasks.iter().map(|task| task.job.0).collect();
     let ids: Vec<String> = failure.tasks.iter().map(|task| naming.id(*task).to_string()).collect();
     json!({ "reason": failure.reason, "state": failure.state.as_str(), "ids": ids, "jobs": job_ids, "tasks": task_indices })
-}
-
-/// Returns the line that says why `--reuse` runs a task, and `other_count` more tasks of its job.
-pub(crate) fn describe_rerun(naming: &TaskNaming, task: TaskId, other_count: u64, reason: &RerunReason) -> String {
-    let others = if other_count == 0 { String::new() } else { format!(" and {}", pluralize(other_count, "more task")) };
-    format!("running {}{others}: {reason}", naming.group_id(task))
 }

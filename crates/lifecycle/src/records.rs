@@ -32,7 +32,7 @@ pub(crate) fn open(batch: &Batch, store: &BatchStore, is_needed: bool, frontend:
                     if other_file
                         .is_some_and(|other_file| ProjectLocation::new(&other_file.path, &batch.root) == location)
                     {
-                        records.add_batch(&location, other, None)?;
+                        records.add_batch(&location, other, None, titan_system::now_ms())?;
                     }
                 }
             }
@@ -92,7 +92,8 @@ impl BatchHandle {
 }
 
 fn add(records: &mut RecordStore, stored: &StoredBatch, batch: Batch) -> io::Result<()> {
-    ProjectLocation::of_batch(&batch).map_or(Ok(()), |location| records.add_batch(&location, stored, Some(batch)))
+    ProjectLocation::of_batch(&batch)
+        .map_or(Ok(()), |location| records.add_batch(&location, stored, Some(batch), titan_system::now_ms()))
 }
 
 fn with_records<T>(

@@ -34,7 +34,7 @@ use titan_config::values::combine::ValueRow;
 use titan_fs::parent_dir;
 use titan_manager::journal::{
     CommittedContent, JournalEntry, NamedFilesCheck, OutputNote, OutputNoteKind, PartList, RecoveredState,
-    SignaturePart, StoredSignature,
+    StoredSignature,
 };
 use titan_platform::sync::lock;
 use titan_proto::codec;
@@ -278,13 +278,6 @@ impl ReuseCache {
             *counts.entry(task.job).or_default() += 1;
         }
         counts
-    }
-}
-
-impl RerunReason {
-    /// Returns `true` if the reason may be only that the Python environment has not been installed yet.
-    pub fn may_be_python_environment(&self) -> bool {
-        matches!(self, Self::Changed(SignaturePart::PythonEnvironment, _) | Self::LegacyMismatch)
     }
 }
 

@@ -27,6 +27,9 @@ pub(super) fn render(project: &Project, project_dir: &Path, control_dir: &Path, 
             SyncMode::WholeProject => "sync = true\n",
             SyncMode::ExcludingOutputs => "sync = true\nexclude = ['out/']\n",
         };
+        if job.is_temporary {
+            text += "temporary = true\n";
+        }
         if job.variable == Some(VariableUse::JobEnv) {
             text += "env = { QUALITY = '{quality}' }\n";
         }

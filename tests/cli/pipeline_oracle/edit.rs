@@ -15,13 +15,23 @@ pub(super) fn apply_random(rng: &mut SeededRng, project: &mut Project, workspace
         return "repair the failure".to_owned();
     }
     loop {
-        let description = match rng.between(0, 16) {
+        let description = match rng.between(0, 21) {
             0..=3 => edit_sheet(rng, project),
             4..=6 => edit_parts(rng, project),
             7..=8 => edit_variable(rng, project),
             9..=11 => Some(edit_source_file(rng, project)),
             12 => Some(edit_command(rng, project)),
             13..=14 => damage_output(rng, workspace),
+            15..=16 => toggle_temporary(rng, project),
+            17..=18 => {
+                workspace.move_project();
+                project.is_moved ^= true;
+                Some("move the project".to_owned())
+            }
+            19 => {
+                workspace.clean();
+                Some("titan clean".to_owned())
+            }
             _ => cause_failure(rng, project, workspace),
         };
         if let Some(description) = description {
@@ -100,6 +110,14 @@ fn edit_command(rng: &mut SeededRng, project: &mut Project) -> String {
     format!("change the command of {} to revision {}", job.name, change(rng, &mut job.revision))
 }
 
+pub(super) fn toggle_temporary(rng: &mut SeededRng, project: &mut Project) -> Option<String> {
+    let index = random_index(rng, &project.jobs);
+    project.consumers(project.jobs[index].name).next().filter(|_| project.failure.is_none())?;
+    let job = &mut project.jobs[index];
+    job.is_temporary ^= true;
+    Some(format!("set temporary = {} for {}", job.is_temporary, job.name))
+}
+
 fn damage_output(rng: &mut SeededRng, workspace: &Workspace) -> Option<String> {
     let outputs: Vec<_> = workspace.outputs().into_iter().collect();
     let (path, text) = (!outputs.is_empty()).then(|| &outputs[random_index(rng, &outputs)])?;
@@ -118,7 +136,10 @@ fn cause_failure(rng: &mut SeededRng, project: &mut Project, workspace: &Workspa
     } else {
         let tasks: Vec<_> = model::evaluate(project).into_iter().collect();
         let (label, task) = &tasks[random_index(rng, &tasks)];
-        // With its output intact, the task would be reused instead of failing.
+        // A task would be reused instead of failing if its output were intact, or temporary.
+        if project.job(task.job).is_temporary {
+            return None;
+        }
         fs::remove_file(workspace.project_dir().join("out").join(task.job).join(label)).ok()?;
         Failure::Task(label.clone())
     };

@@ -8,6 +8,7 @@
 //! - [`batch_file`]: writes the jobs as TOML.
 //! - [`model`]: computes the tasks and their outputs without titan.
 //! - [`edit`]: makes random edits.
+//! - [`rerun`]: chooses the options of a run.
 //! - [`run`]: runs titan and collects the results.
 //! - [`rules`]: checks the outputs, and which tasks ran.
 //! - [`dry_run`]: checks the predictions of `--dry-run`.
@@ -20,6 +21,7 @@ mod model;
 mod pipeline;
 mod project;
 mod recovery;
+mod rerun;
 mod rules;
 mod run;
 
@@ -30,10 +32,10 @@ use titan_random::SeededRng;
 
 use self::pipeline::Placement;
 use self::project::Project;
+use self::rerun::{Manager, Rerun};
 use self::rules::{CheckCounts, History};
 use self::run::Workspace;
 
-/// Must not exceed the 20 runs that `--reuse` searches.
 const RUNS_PER_SEED: usize = 8;
 
 fn selected_seeds() -> Range<u64> {
@@ -46,18 +48,24 @@ fn selected_seeds() -> Range<u64> {
 fn check_runs(
     workspace: &Workspace,
     project: &Project,
+    rerun: Rerun,
     history: &mut History,
     counts: &mut CheckCounts,
 ) -> Result<(), String> {
-    let tasks = model::evaluate(project);
     let clean_run = Workspace::new(Placement::Local).run(project, "");
     History::default()
-        .check(&tasks, &clean_run, &mut CheckCounts::new())
+        .check(project, Rerun::default(), &clean_run, &mut CheckCounts::new())
         .map_err(|violation| clean_run.describe(&violation))?;
-    let dry_run = workspace.run(project, "--reuse --dry-run");
-    let rerun = workspace.run(project, "--reuse");
-    history.check(&tasks, &rerun, counts).map_err(|violation| rerun.describe(&violation))?;
-    dry_run::check(&tasks, &dry_run, &rerun, counts).map_err(|violation| dry_run.describe(&violation))
+    let dry_run = workspace.run(project, &format!("{} --dry-run", rerun.options()));
+    let run = workspace.rerun(project, rerun);
+    history.check(project, rerun, &run, counts).map_err(|violation| run.describe(&violation))?;
+    // A resume has no plan, so it writes the temporary inputs of all unfinished tasks again.
+    if rerun.manager == Manager::Resumed && project.jobs.iter().any(|job| job.is_temporary) {
+        return Ok(());
+    }
+    let mut tasks = model::evaluate(project);
+    tasks.retain(|_, task| rerun.includes(project, task.job));
+    dry_run::check(&tasks, &dry_run, &run, counts).map_err(|violation| dry_run.describe(&violation))
 }
 
 fn check_seed(seed: u64, placement: Placement, counts: &mut CheckCounts) -> Result<(), String> {
@@ -66,9 +74,13 @@ fn check_seed(seed: u64, placement: Placement, counts: &mut CheckCounts) -> Resu
     let workspace = Workspace::new(placement);
     let mut history = History::default();
     let mut steps = Vec::new();
+    for _ in 0..rng.pick(&[0, 1, 3]) {
+        steps.extend(edit::toggle_temporary(&mut rng, &mut project));
+    }
     for _ in 0..RUNS_PER_SEED {
-        steps.push("run".to_owned());
-        check_runs(&workspace, &project, &mut history, counts).map_err(|violation| {
+        let rerun = Rerun::generate(&mut rng, &project, placement);
+        steps.push(format!("run {} ({:?})", rerun.options(), rerun.manager));
+        check_runs(&workspace, &project, rerun, &mut history, counts).map_err(|violation| {
             format!("{violation}\nsteps: {}\n{}", steps.join("; "), workspace.describe(&project))
         })?;
         for _ in 0..rng.pick(&[0, 1, 1, 1, 1, 2, 2, 3]) {

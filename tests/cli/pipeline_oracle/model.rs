@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::pipeline::{CUT, Dependency, Job, JobName, Join, Rows, SyncMode, Transfer};
+use super::pipeline::{CUT, Dependency, Job, JobName, Join, Rows, ScriptUse, SyncMode, Transfer};
 use super::project::{Failure, Files, Project, Row};
 
 /// The tasks of a batch, by label. A job has none if a failure leaves its rows unknown.
@@ -27,6 +27,7 @@ pub(super) struct Fingerprint {
 pub(super) struct Task {
     pub(super) job: JobName,
     pub(super) sync: SyncMode,
+    pub(super) is_temporary: bool,
     row: Row,
     pub(super) outcome: Outcome,
     /// The tasks that this one waits for, directly or indirectly.
@@ -119,6 +120,7 @@ impl Model<'_> {
         let mut task = Task {
             job: job.name,
             sync: job.sync,
+            is_temporary: job.is_temporary,
             outcome: if self.fails(job, &row) { Outcome::Failed } else { Outcome::Completed },
             row,
             ancestors: BTreeSet::new(),
@@ -147,6 +149,7 @@ impl Model<'_> {
             let mut settings = self.echoed_lines(job, &task.row);
             settings.push(format!("MODE={}", self.project.variable("MODE")));
             settings.extend(job.dependencies.iter().filter_map(|dependency| self.named_path(dependency, &task.row)));
+            settings.extend((job.script == Some(ScriptUse::AbsolutePath)).then(|| self.project.is_moved.to_string()));
             task.fingerprint = Fingerprint { settings, files };
         }
         task

@@ -125,6 +125,7 @@ pub(super) struct Job {
     pub(super) script: Option<ScriptUse>,
     /// Most edits change only a number, so such a job often reruns without changing its output.
     pub(super) drops_digits: bool,
+    pub(super) is_temporary: bool,
     /// A number in the command.
     pub(super) revision: u64,
 }
@@ -160,6 +161,7 @@ pub(super) fn generate(rng: &mut SeededRng, placement: Placement) -> Vec<Job> {
             variable: rng.percent_chance(50).then(|| rng.pick(&variables)),
             script: rng.pick(&[None, None, Some(ScriptUse::Sent), Some(ScriptUse::AbsolutePath)]),
             drops_digits: rng.percent_chance(30),
+            is_temporary: false,
             revision: 1,
         });
     }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use titan_random::SeededRng;
 
-use super::pipeline::{self, Column, Job, JobName, Placement, VariableUse};
+use super::pipeline::{self, Column, Job, JobName, Placement, Rows, SyncMode, Transfer, VariableUse};
 
 /// The contents of files, by path relative to the project.
 pub(super) type Files = BTreeMap<String, String>;
@@ -35,6 +35,8 @@ pub(super) struct Project {
     /// The values of `--set`.
     pub(super) overrides: BTreeMap<&'static str, u64>,
     pub(super) failure: Option<Failure>,
+    /// Whether the directory has its second name.
+    pub(super) is_moved: bool,
 }
 
 impl Project {
@@ -51,6 +53,7 @@ impl Project {
             variables: [("quality", 1), ("copies", 2), ("MODE", 1), ("RATE", 1)].into(),
             overrides: BTreeMap::new(),
             failure: None,
+            is_moved: false,
         };
         while project.sheet.len() < 4 {
             project.add_row(rng);
@@ -76,6 +79,25 @@ impl Project {
 
     pub(super) fn job(&self, name: JobName) -> &Job {
         self.jobs.iter().find(|job| job.name == name).unwrap()
+    }
+
+    /// Returns whether `job` waits for `other`, directly or indirectly.
+    pub(super) fn waits_for(&self, job: JobName, other: JobName) -> bool {
+        self.job(job)
+            .dependencies
+            .iter()
+            .any(|dependency| dependency.job == other || self.waits_for(dependency.job, other))
+    }
+
+    /// Returns the jobs that get files or rows from the outputs of `producer`.
+    pub(super) fn consumers(&self, producer: JobName) -> impl Iterator<Item = JobName> {
+        let reads = move |job: &&Job| {
+            let mut dependencies = job.dependencies.iter().filter(|dependency| dependency.job == producer);
+            (job.sync != SyncMode::Off && self.waits_for(job.name, producer))
+                || (producer == pipeline::CUT && matches!(job.rows, Rows::FanOut(_)))
+                || dependencies.any(|dependency| dependency.transfer != Transfer::Nothing)
+        };
+        self.jobs.iter().filter(reads).map(|job| job.name)
     }
 
     pub(super) fn variable(&self, name: &str) -> u64 {

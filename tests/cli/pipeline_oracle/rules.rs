@@ -3,8 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::model::{self, Fingerprint, Outcome, Task, Tasks};
-use super::pipeline::SyncMode;
-use super::project::Files;
+use super::pipeline::{JobName, SyncMode};
+use super::project::{Files, Project};
+use super::rerun::{Manager, Rerun};
 use super::run::BatchRun;
 
 /// How often each rule was applied, which shows what the seeds cover.
@@ -30,16 +31,29 @@ pub(super) struct History {
     execution_counts: BTreeMap<String, usize>,
 }
 
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, PartialEq)]
 enum Expectation {
     Run,
     Skip,
     Either,
+    /// The task may run only if a task that needs its temporary outputs may run.
+    IfNeeded,
 }
 
 impl History {
     /// Checks a run, and adds it to the history.
-    pub(super) fn check(&mut self, tasks: &Tasks, run: &BatchRun, counts: &mut CheckCounts) -> Result<(), String> {
+    pub(super) fn check(
+        &mut self,
+        project: &Project,
+        rerun: Rerun,
+        run: &BatchRun,
+        counts: &mut CheckCounts,
+    ) -> Result<(), String> {
+        let mut tasks = model::evaluate(project);
+        let (mut leftovers, all_outputs) = (run.outputs_before.clone(), model::all_outputs(&tasks));
+        leftovers.retain(|path, _| !all_outputs.contains_key(path));
+        tasks.retain(|_, task| rerun.includes(project, task.job));
+        let tasks = &tasks;
         let exit_code = i32::from(tasks.values().any(|task| task.outcome != Outcome::Completed));
         if run.process.exit_code != exit_code {
             return Err(format!("the exit code is {}, not {exit_code}", run.process.exit_code));
@@ -48,12 +62,28 @@ impl History {
         for label in &run.executions {
             *self.execution_counts.entry(label.clone()).or_default() += 1;
         }
-        let outputs = model::all_outputs(tasks);
-        let mut leftovers = run.outputs_before.clone();
-        leftovers.retain(|path, _| !outputs.contains_key(path));
-        for (label, task) in tasks {
+        let expect = |(label, task): (&String, &Task)| {
+            let follows_run = run.executions.iter().any(|label| task.ancestors.contains(label));
+            match task.outcome {
+                Outcome::Cancelled => (Expectation::Skip, "a predecessor failed"),
+                Outcome::Failed => (Expectation::Run, "it should fail"),
+                _ if rerun.forced_job == Some(task.job) => (Expectation::Run, "it is forced"),
+                _ if rerun.manager == Manager::Detached && follows_run => {
+                    (Expectation::Run, "a predecessor ran in a detached batch")
+                }
+                _ => self.expectation(label, task, &self.completion(task, &leftovers), &run.outputs_before),
+            }
+        };
+        let expectations: Vec<_> = tasks.iter().map(expect).collect();
+        let active_jobs = find_active_jobs(project, rerun, tasks, &expectations);
+        for ((label, task), (expectation, reason)) in tasks.iter().zip(expectations) {
             let completion = self.completion(task, &leftovers);
-            let (expectation, reason) = self.expectation(label, task, &completion, &run.outputs_before);
+            let (expectation, reason) = match expectation {
+                Expectation::IfNeeded if !active_jobs.contains(task.job) => {
+                    (Expectation::Skip, "no task needs its temporary outputs")
+                }
+                _ => (expectation, reason),
+            };
             *counts.entry(reason).or_default() += 1;
             match (expectation, run.executions.contains(label)) {
                 (Expectation::Run, false) => return Err(format!("{label} did not run, although {reason}")),
@@ -68,7 +98,26 @@ impl History {
             }
         }
         // Titan neither deletes nor changes the old outputs of tasks that were removed or did not complete.
-        check_files(&run.outputs_after, &outputs.into_iter().chain(leftovers).collect())
+        let mut expected = run.outputs_before.clone();
+        expected.extend(model::all_outputs(tasks));
+        let mut actual = run.outputs_after.clone();
+        for (label, task) in tasks.iter().filter(|(_, task)| task.is_temporary) {
+            for path in task.outputs.keys() {
+                let (actual, written) = (actual.remove(path), expected.remove(path));
+                let old = run.outputs_before.get(path).cloned();
+                let (rule, allowed) = match temporary_fate(project, rerun, tasks, task.job) {
+                    Fate::Removed if rerun.manager == Manager::Detached => ("it is not downloaded", vec![None, old]),
+                    Fate::Removed if run.executions.contains(label) || old == written => ("it is removed", vec![None]),
+                    Fate::Kept if run.executions.contains(label) => ("it is kept for a consumer", vec![written]),
+                    _ => ("it may remain", vec![None, old, written]),
+                };
+                *counts.entry(rule).or_default() += 1;
+                if !allowed.contains(&actual) {
+                    return Err(format!("the temporary file {path} is {actual:?}, although {rule}"));
+                }
+            }
+        }
+        check_files(&actual, &expected)
     }
 
     fn completion(&self, task: &Task, leftovers: &Files) -> Completion {
@@ -90,11 +139,6 @@ impl History {
         now: &Completion,
         old_outputs: &Files,
     ) -> (Expectation, &'static str) {
-        match task.outcome {
-            Outcome::Cancelled => return (Expectation::Skip, "a predecessor failed"),
-            Outcome::Failed => return (Expectation::Run, "it should fail"),
-            Outcome::Completed => {}
-        }
         let Some(completions @ [.., last]) = self.completions.get(label).map(Vec::as_slice) else {
             return (Expectation::Run, "it is new");
         };
@@ -105,7 +149,7 @@ impl History {
         };
         if completions.iter().all(|completion| completion.fingerprint != now.fingerprint) {
             (Expectation::Run, "its command or inputs changed")
-        } else if task.outputs.keys().any(is_damaged) {
+        } else if !task.is_temporary && task.outputs.keys().any(is_damaged) {
             (Expectation::Run, "an output is not intact")
         } else if task.order_only_predecessors.iter().any(has_run_since) {
             (Expectation::Run, "an order-only predecessor ran")
@@ -117,9 +161,63 @@ impl History {
             (Expectation::Either, "it has other order-only predecessors")
         } else if last.leftovers != now.leftovers {
             (Expectation::Either, "it is given other old outputs")
+        } else if task.outputs.iter().any(|(path, text)| old_outputs.get(path) != Some(text)) && task.is_temporary {
+            (Expectation::IfNeeded, "a task may need its temporary outputs")
         } else {
             (Expectation::Skip, "it is unaffected")
         }
+    }
+}
+
+/// Returns the jobs of which some task may run, as far as a plan can know before the start.
+fn find_active_jobs(
+    project: &Project,
+    rerun: Rerun,
+    tasks: &Tasks,
+    expectations: &[(Expectation, &str)],
+) -> BTreeSet<JobName> {
+    let jobs_with = |wanted: &[Expectation]| -> BTreeSet<JobName> {
+        let matching = tasks.values().zip(expectations).filter(|(_, (expectation, _))| wanted.contains(expectation));
+        matching.map(|(task, _)| task.job).collect()
+    };
+    let absent_jobs = jobs_with(&[Expectation::IfNeeded]);
+    let mut active_jobs = jobs_with(&[Expectation::Run, Expectation::Either]);
+    // Without a consumer in the batch, the outputs are what `--until` asks for.
+    active_jobs
+        .extend(absent_jobs.iter().filter(|job| !project.consumers(job).any(|job| rerun.includes(project, job))));
+    loop {
+        let is_active = |job: &JobName| {
+            active_jobs.iter().any(|active| {
+                project.waits_for(job, active) || (absent_jobs.contains(job) && project.waits_for(active, job))
+            })
+        };
+        let jobs = project.jobs.iter().map(|job| job.name).filter(|job| rerun.includes(project, job));
+        match jobs.filter(is_active).find(|job| !active_jobs.contains(job)) {
+            Some(job) => active_jobs.insert(job),
+            None => return active_jobs,
+        };
+    }
+}
+
+enum Fate {
+    Removed,
+    Kept,
+    /// An unfinished successor reads none of the files, which Titan may be unable to tell from its placeholders.
+    Unknown,
+}
+
+/// Returns what becomes of the outputs of a temporary job.
+fn temporary_fate(project: &Project, rerun: Rerun, tasks: &Tasks, producer: JobName) -> Fate {
+    let is_unfinished = |job: JobName| {
+        let mut outcomes = tasks.values().filter(|task| task.job == job).map(|task| task.outcome).peekable();
+        !rerun.includes(project, job) || outcomes.peek().is_none() || outcomes.any(|it| it != Outcome::Completed)
+    };
+    if project.consumers(producer).any(is_unfinished) {
+        Fate::Kept
+    } else if project.jobs.iter().any(|job| project.waits_for(job.name, producer) && is_unfinished(job.name)) {
+        Fate::Unknown
+    } else {
+        Fate::Removed
     }
 }
 

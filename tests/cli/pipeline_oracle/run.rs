@@ -1,15 +1,21 @@
 //! Writes a project to disk, runs titan on it, and collects the results.
 
+use std::cell::Cell;
+use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use rustix::process::Signal;
+use titan_tests::test_env::process::send_signal;
 use titan_tests::test_env::shell_hosts::write_shell_cluster;
-use titan_tests::test_env::{ProcessOutput, TestEnv, TestProcess};
+use titan_tests::test_env::{ProcessOutput, TestEnv, TestProcess, WAIT_TIMEOUT};
+use titan_tests::testbed::wait_until;
 
 use super::batch_file;
 use super::pipeline::Placement;
 use super::project::{Failure, Files, Project};
+use super::rerun::{Manager, Rerun};
 
 /// The observable results of one `titan batch` command.
 pub(super) struct BatchRun {
@@ -34,15 +40,20 @@ pub(super) struct Workspace {
     pub(super) env: TestEnv,
     placement: Placement,
     has_task_hook: bool,
+    is_moved: Cell<bool>,
 }
 
 impl Workspace {
     pub(super) fn new(placement: Placement) -> Self {
-        let env = TestEnv::new();
-        if placement == Placement::Hosts {
-            write_shell_cluster(&env, &["alpha", "beta"], /* slots */ 2);
+        let workspace = Self { env: TestEnv::new(), placement, has_task_hook: false, is_moved: Cell::new(false) };
+        workspace.set_up_hosts();
+        workspace
+    }
+
+    fn set_up_hosts(&self) {
+        if self.placement == Placement::Hosts {
+            write_shell_cluster(&self.env, &["alpha", "beta"], /* slots */ 2);
         }
-        Self { env, placement, has_task_hook: false }
     }
 
     /// Makes each task run the script `control/hook` with its label, and add what that prints to its output.
@@ -51,7 +62,19 @@ impl Workspace {
     }
 
     pub(super) fn project_dir(&self) -> PathBuf {
-        self.env.path("project")
+        self.env.path(if self.is_moved.get() { "moved" } else { "project" })
+    }
+
+    pub(super) fn move_project(&self) {
+        let old_dir = self.project_dir();
+        self.is_moved.set(!self.is_moved.get());
+        fs::rename(old_dir, self.project_dir()).unwrap();
+    }
+
+    /// Removes all batches and caches.
+    pub(super) fn clean(&self) {
+        self.env.run_titan("clean --force").assert_exit_code(0);
+        self.set_up_hosts();
     }
 
     pub(super) fn outputs(&self) -> Files {
@@ -85,9 +108,41 @@ impl Workspace {
     }
 
     pub(super) fn run(&self, project: &Project, options: &str) -> BatchRun {
+        self.run_with(project, options, TestProcess::wait)
+    }
+
+    pub(super) fn rerun(&self, project: &Project, rerun: Rerun) -> BatchRun {
+        let continue_with = |args: &str, first: ProcessOutput| {
+            let mut command = self.env.titan_command(args);
+            let output = TestProcess::spawn(command.env("RATE", project.variable("RATE").to_string())).wait();
+            ProcessOutput { stderr: format!("{}$ titan {args}\n{}", first.stderr, output.stderr), ..output }
+        };
+        let mut run = self.run_with(project, &rerun.options(), |mut titan| {
+            if rerun.manager == Manager::Resumed {
+                let has_started = || !self.env.read("control/log").is_empty();
+                wait_until(WAIT_TIMEOUT, "a task has started", || has_started() || titan.has_exited());
+                if !titan.has_exited() {
+                    send_signal(titan.pid(), Signal::TERM);
+                }
+            }
+            match (rerun.manager, titan.wait()) {
+                (Manager::Resumed, output) if output.exit_code > 128 => continue_with("resume", output),
+                (Manager::Detached, output) if output.exit_code == 0 => continue_with("attach", output),
+                (_, output) => output,
+            }
+        });
+        if rerun.manager == Manager::Resumed {
+            // An interrupted task starts again.
+            let mut started = BTreeSet::new();
+            run.executions.retain(|label| started.insert(label.clone()));
+        }
+        run
+    }
+
+    fn run_with(&self, project: &Project, options: &str, wait: impl Fn(TestProcess) -> ProcessOutput) -> BatchRun {
         let (mut command, args) = self.prepare(project, options);
         let outputs_before = self.outputs();
-        let process = TestProcess::spawn(&mut command).wait();
+        let process = wait(TestProcess::spawn(&mut command));
         let executions = self.env.read_text("control/log").lines().map(str::to_owned).collect();
         fs::remove_dir_all(self.env.path("control")).unwrap();
         BatchRun { args, process, executions, outputs_before, outputs_after: self.outputs() }
@@ -102,7 +157,7 @@ impl Workspace {
         for (path, text) in project.source_files().into_iter().chain([("b.toml".to_owned(), self.batch_file(project))])
         {
             if !fs::read_to_string(self.project_dir().join(&path)).is_ok_and(|old_text| old_text == text) {
-                self.env.write(&format!("project/{path}"), text);
+                self.env.write(self.project_dir().join(path).to_str().unwrap(), text);
             }
         }
     }

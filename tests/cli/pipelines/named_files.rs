@@ -6,19 +6,19 @@ const CAVEAT: &str = "cannot see what the reused tasks";
 
 #[test]
 fn changed_file_counts_however_the_command_names_it() {
-    for (command, path) in [
-        ("sh data/train", "data/train"),
-        ("sh ../train", "../train"),
-        ("cd data && sh *", "data/train"),
-        ("sh WORK/data/train' | outputs = ['b.log'] | setup = 'touch b.log", "data/train"),
+    for (keys, path) in [
+        ("shell = 'sh data/train'", "data/train"),
+        ("shell = 'sh ../train'", "../train"),
+        ("shell = 'cd data && sh *'", "data/train"),
+        ("shell = 'sh WORK/data/train; touch o' | outputs = ['o']", "data/train"),
     ] {
-        let env = project("", &[&format!("name = 'a' | shell = '{command}'")]);
+        let env = project("", &[&format!("name = 'a' | {keys}")]);
         env.write("b.toml", env.read_text("b.toml").replace("WORK/", &env.path("").display().to_string()));
         env.write(path, "echo old");
-        assert_eq!([printed(&env, ""), printed(&env, "--reuse")], ["old", ""], "{command}");
+        assert_eq!([printed(&env, ""), printed(&env, "--reuse")], ["old", ""], "{keys}");
         env.write(path, "echo new");
-        assert!(predictions(&env, "")[0].ends_with("train has changed"), "{command}");
-        assert_eq!(printed(&env, "--reuse"), "new", "{command}");
+        assert!(predictions(&env, "")[0].ends_with("train has changed"), "{keys}");
+        assert_eq!(printed(&env, "--reuse"), "new", "{keys}");
     }
 }
 

@@ -341,7 +341,7 @@ impl ResultAssembler {
     pub(super) async fn read_to_end(
         &mut self,
         replicas: &dyn ReplicaGroup,
-        on_record: &mut dyn FnMut(&mut Self, RecordHeader, &[u8]) -> io::Result<()>,
+        on_record: &mut impl FnMut(&mut Self, RecordHeader, &[u8]) -> io::Result<()>,
     ) -> Result<bool, Error> {
         let mut has_skipped_results = false;
         loop {

@@ -17,7 +17,6 @@ use super::messages::WorkerCommand;
 use super::notification::Notification;
 use super::staging::{PreparedStart, StagedAttempt, StagingRequest};
 use super::{BatchDriver, WorkerHandle};
-use crate::summary::describe_rerun;
 
 /// How long staged attempts are dispatched before the event loop attends to its other inputs.
 const MAX_DISPATCH_TIME: Duration = Duration::from_millis(2);
@@ -167,7 +166,7 @@ impl BatchDriver<'_> {
 
     fn explain_rerun(&mut self, task: TaskId, reason: &RerunReason) {
         if self.settings.reuse_cache.mark_explained(task.job) {
-            let text = describe_rerun(&self.settings.naming, task, 0, reason);
+            let text = reason.announce(&self.settings.naming, task, 0);
             self.notify(&Notification::RerunExplained { text });
         }
     }

@@ -25,7 +25,6 @@ use tokio::sync::oneshot;
 
 use super::PreparedBatch;
 use crate::driver::staging::InputCaveats;
-use crate::summary::describe_rerun;
 use pass::{NeededTasks, Pass, PassOutcome};
 
 /// After this many passes, every task with absent outputs runs if a task that may run needs any output of its job.
@@ -117,7 +116,7 @@ impl PreparedBatch<'_> {
                 lines.push(if prepared.spec.awaits_rows && job.rows.is_none() {
                     format!("running {}: {reason}", prepared.spec.name)
                 } else {
-                    describe_rerun(&self.naming, task, reruns.count() as u64, reason)
+                    reason.announce(&self.naming, task, reruns.count() as u64)
                 });
             }
         }

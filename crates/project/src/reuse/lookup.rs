@@ -42,12 +42,15 @@ struct CurrentJob {
     is_synced: bool,
 }
 
+/// The identity of a task, and the position of its job in the record. All former jobs count as `None`.
+type IdentityInJob = (TaskIdentity, Option<usize>);
+
 /// Ensures that each result is reused at most once.
 #[derive(Debug, Default)]
 pub(super) struct Claims {
     claimed: BTreeSet<ResultId>,
-    /// The results by identity and job, apart from some claimed ones. All former jobs count as `None`.
-    by_identity: Option<BTreeMap<(TaskIdentity, Option<usize>), Vec<ResultId>>>,
+    /// The results, apart from some claimed ones.
+    by_identity: Option<BTreeMap<IdentityInJob, Vec<ResultId>>>,
 }
 
 impl Claims {
@@ -150,7 +153,7 @@ impl ResultIndex {
         indexes.map(move |index| (job, index)).filter(|id| self.task(*id).run != self.own_batch)
     }
 
-    fn group_by_identity(&self) -> BTreeMap<(TaskIdentity, Option<usize>), Vec<ResultId>> {
+    fn group_by_identity(&self) -> BTreeMap<IdentityInJob, Vec<ResultId>> {
         let mut groups: BTreeMap<_, Vec<ResultId>> = BTreeMap::new();
         for (job_index, job) in self.record.jobs.values().enumerate() {
             let group_job = self.former_jobs.binary_search(&job_index).is_err().then_some(job_index);

@@ -3,8 +3,11 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
+use titan_config::text::pluralize;
 use titan_manager::journal::{PartList, SignaturePart};
+use titan_proto::id::TaskId;
 use titan_spec::paths::printable_path;
+use titan_store::naming::TaskNaming;
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum RerunReason {
@@ -46,6 +49,20 @@ pub enum Change {
     Added,
     Modified,
     Removed,
+}
+
+impl RerunReason {
+    /// Returns `true` if the reason may be only that the Python environment has not been installed yet.
+    pub fn may_be_python_environment(&self) -> bool {
+        matches!(self, Self::Changed(SignaturePart::PythonEnvironment, _) | Self::LegacyMismatch)
+    }
+
+    /// Returns the line that says why a task runs, with `other_count` more tasks of its job.
+    pub fn announce(&self, naming: &TaskNaming, task: TaskId, other_count: u64) -> String {
+        let others =
+            if other_count == 0 { String::new() } else { format!(" and {}", pluralize(other_count, "more task")) };
+        format!("running {}{others}: {self}", naming.group_id(task))
+    }
 }
 
 impl Change {

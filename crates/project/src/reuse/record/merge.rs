@@ -234,7 +234,7 @@ impl RecordedJob {
             let row = task.values().into_iter().map(Into::into).collect();
             match outputs.entry(row).or_insert_with(|| Some(Vec::new())) {
                 Some(files) if task.state == TaskLifecycle::Completed => {
-                    files.extend_from_slice(task.committed_files())
+                    files.extend_from_slice(task.committed_files());
                 }
                 files => *files = None,
             }

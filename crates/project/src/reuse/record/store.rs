@@ -189,6 +189,7 @@ impl RecordStore {
         location: &ProjectLocation,
         stored: &StoredBatch,
         batch: Option<Batch>,
+        now_ms: u64,
     ) -> io::Result<()> {
         let journal_bytes = journal_bytes(stored);
         let mut reader = HistoryReader::new(&stored.path, batch);
@@ -199,7 +200,7 @@ impl RecordStore {
             let root = location.root_id().filter(|id| id.created_at_ms <= Some(key.started_at_ms));
             (ProjectIdentity { location: location.clone(), root }, Record::default())
         });
-        let results = BatchResults::new(key, &reader.history, titan_system::now_ms());
+        let results = BatchResults::new(key, &reader.history, now_ms);
         record.merge(&results, SharedInputs::read_all(&stored.path));
         drop(results);
         drop(reader);
