@@ -43,6 +43,7 @@
     reason = "module overviews link to private files, which keeps the links checked"
 )]
 
+mod checksummed;
 pub mod commit;
 pub mod fetch;
 pub mod files;

@@ -1,5 +1,6 @@
 //! Tests that the record of a batch file keeps its results for as long as their outputs are intact.
 
+use titan_tests::test_env::batches::latest_batch_dir;
 use titan_tests::test_env::{TestEnv, TestProcess};
 
 use super::{predictions, printed, project, run, sh, sorted_lines};
@@ -98,4 +99,21 @@ fn logs_show_what_a_reused_task_printed_while_it_is_stored() {
     assert_eq!(printed(&env, "--reuse"), "");
     let text = sh(&env, "$titan logs notify 2>&1").stdout_text();
     assert!(text.contains("--force notify") && !text.contains("printed nothing"), "{text}");
+}
+
+#[test]
+fn cached_hash_does_not_hide_an_edit_that_keeps_size_and_time() {
+    let env = completed_project();
+    assert_eq!([printed(&env, "--reuse"), printed(&env, "--reuse")], ["", ""]);
+    sh(&env, "cp -p result saved; echo 2 > result; touch -r saved result");
+    assert_eq!(printed(&env, "--reuse"), "costly");
+}
+
+#[test]
+fn batch_over_the_limit_empties_the_record_with_a_warning() {
+    let env = completed_project();
+    let journal = std::fs::File::options().write(true).open(latest_batch_dir(&env).join("journal")).unwrap();
+    journal.set_len(257 << 20).unwrap();
+    assert_eq!(sorted_lines(run(&env, "--reuse").assert_stderr_contains("too large to record")), "costly,notify,plot");
+    assert_eq!(printed(&env, "--reuse"), "");
 }

@@ -21,6 +21,7 @@ use titan_config::text::pluralize;
 use titan_config::values::combine::ValueRow;
 use titan_project::reuse::{RerunReason, Reuse};
 use titan_proto::id::{JobId, TaskId};
+use titan_spec::batch::BatchKind;
 use tokio::sync::oneshot;
 
 use super::PreparedBatch;
@@ -78,6 +79,9 @@ impl PreparedBatch<'_> {
     /// Plans a new batch, without changing the project.
     pub async fn plan(&self, options: PlanOptions) -> Result<Plan, Error> {
         let batch = Arc::new(self.batch.clone());
+        if let BatchKind::File(file) = &batch.kind {
+            self.hasher.load_hashes(&file.path, &batch.root);
+        }
         let mut needed = NeededTasks::default();
         // A task that must run for its temporary outputs makes its other consumers pending, which may need more.
         for number in 1.. {
@@ -89,7 +93,10 @@ impl PreparedBatch<'_> {
                 let _ = sender.send(outcome);
             })?;
             match receiver.await.map_err(io::Error::other)?? {
-                PassOutcome::Complete(plan) => return Ok(plan),
+                PassOutcome::Complete(plan) => {
+                    self.hasher.save_hashes();
+                    return Ok(plan);
+                }
                 PassOutcome::NeedsMore(more) => {
                     needed = NeededTasks { covers_whole_jobs: number >= MAX_EXACT_PASSES, ..more }
                 }

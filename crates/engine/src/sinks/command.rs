@@ -199,7 +199,10 @@ impl CommandSink {
             self.journal.sync()?;
         }
         let class = if state == TaskLifecycle::Completed { OutputClass::Completed } else { OutputClass::Unsuccessful };
-        self.pending_removals.push_back(PendingRemoval { journal_position, task, attempt, class });
+        // A task that the plan has reused has nothing in the spool.
+        if record.outcome.has_result || record.outcome.attempt_count > 0 {
+            self.pending_removals.push_back(PendingRemoval { journal_position, task, attempt, class });
+        }
         self.remove_reported_results();
         Ok(())
     }

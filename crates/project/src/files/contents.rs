@@ -24,6 +24,7 @@ use titan_store::versions::VersionStore;
 
 use super::InputError;
 use super::digest::FileDigest;
+use super::hash_cache::HashCache;
 use super::implied_dirs::is_occupied;
 use super::listing::{FileStamp, InputFile, InputFileKind};
 
@@ -73,6 +74,8 @@ pub struct InputHasher {
     batch_wide_hashes: Arc<Mutex<BTreeMap<FileStamp, BlobId>>>,
     /// Hashes that only one task uses. Holds the files that could be written without a change to their [`FileStamp`].
     per_task_hashes: Mutex<BTreeMap<FileStamp, BlobId>>,
+    /// The hashes of earlier batches, once they are loaded.
+    earlier_hashes: Arc<OnceLock<HashCache>>,
     /// Whether files are hashed even for local agents, because `--reuse` needs the hashes for the identity.
     needs_hash_for_reuse: bool,
 }
@@ -83,6 +86,7 @@ impl InputHasher {
             version_store,
             batch_wide_hashes: Arc::default(),
             per_task_hashes: Mutex::default(),
+            earlier_hashes: Arc::default(),
             needs_hash_for_reuse,
         }
     }
@@ -99,7 +103,22 @@ impl InputHasher {
     pub fn for_task(&self) -> Self {
         Self {
             batch_wide_hashes: Arc::clone(&self.batch_wide_hashes),
-            ..Self::new(self.version_store.clone(), self.needs_hash_for_reuse)
+            earlier_hashes: Arc::clone(&self.earlier_hashes),
+            per_task_hashes: Mutex::default(),
+            version_store: self.version_store.clone(),
+            needs_hash_for_reuse: self.needs_hash_for_reuse,
+        }
+    }
+
+    /// Uses the hashes that [`Self::save_hashes`] has saved for a batch file, so that unchanged files are not read.
+    pub fn load_hashes(&self, batch_file: &Path, project_root: &Path) {
+        self.earlier_hashes.get_or_init(|| HashCache::open(batch_file, project_root));
+    }
+
+    /// Replaces the loaded hashes with those that have been used since.
+    pub fn save_hashes(&self) {
+        if let Some(cache) = self.earlier_hashes.get() {
+            cache.replace(lock(&self.batch_wide_hashes).iter().map(|(stamp, blob)| (*stamp, *blob)).collect());
         }
     }
 
@@ -190,6 +209,10 @@ impl InputHasher {
             .iter()
             .find_map(|hashes| lock(hashes).get(&stamp).copied())
         {
+            return Ok(blob);
+        }
+        if let Some(blob) = self.earlier_hashes.get().and_then(|cache| cache.loaded_hash(stamp)) {
+            lock(&self.batch_wide_hashes).insert(stamp, blob);
             return Ok(blob);
         }
         let hashes = if stamp.will_change_on_write(path) { &*self.batch_wide_hashes } else { &self.per_task_hashes };

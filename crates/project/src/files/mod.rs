@@ -8,7 +8,7 @@
 //! - `emptied_dirs`: finds the directories that `--sync` would send without their contents.
 //! - `git`: finds git's tracked files and ignore files.
 //! - [`chunk`]: locates the part of a split file that a task reads from stdin.
-//! - [`contents`]: hashes input files, and reads ranges of them for upload.
+//! - [`contents`]: hashes input files, and reads ranges of them for upload. `hash_cache`: keeps hashes between batches.
 //! - [`digest`]: what `--reuse` compares of a file. [`named`]: observes the local files that a command names.
 //! - `version_index`: records which task wrote which version of each file.
 //! - [`view`]: selects the file versions that a task receives from the tasks that it depends on.
@@ -30,6 +30,7 @@ pub mod digest;
 mod emptied_dirs;
 mod error;
 mod git;
+pub(crate) mod hash_cache;
 pub mod implied_dirs;
 pub mod listing;
 pub mod named;

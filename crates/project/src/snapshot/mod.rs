@@ -8,12 +8,10 @@
 //! This file defines the stored snapshot, and builds the listings that agents receive. Its submodules:
 //!
 //! - `take`: creates a snapshot.
-//! - `hash_cache`: caches file hashes between batches.
 //! - `changes`: compares a snapshot with the current files.
 //! - `summary`: what later batches remember of a snapshot.
 
 mod changes;
-mod hash_cache;
 mod summary;
 mod take;
 
@@ -25,10 +23,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::{fs, io};
 
-use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use titan_config::paths::resolve_path;
-use titan_proto::codec;
 use titan_proto::files::{BlobId, ContentSource, FileEntry, FileEntryKind};
 use titan_proto::id::JobId;
 use titan_spec::batch::Batch;
@@ -36,6 +32,7 @@ use titan_store::BatchStore;
 use titan_store::dir::SNAPSHOT_DIR;
 use titan_store::versions::VersionStore;
 
+use crate::checksummed::{read_checksummed, write_checksummed};
 use crate::files::InputError;
 use crate::files::contents::{BlobSource, InputListing, InputListingBuilder};
 use crate::files::listing::FileStamp;
@@ -244,20 +241,6 @@ impl InputSnapshot {
         }
         builder.finish()
     }
-}
-
-/// Writes `value` to a file, prefixed with its CRC-32.
-fn write_checksummed(path: &Path, value: &impl Serialize) -> io::Result<()> {
-    let bytes = codec::encode_large(value).map_err(io::Error::other)?;
-    titan_fs::replace_shared_file(path, &[&crc32fast::hash(&bytes).to_le_bytes()[..], &bytes].concat())
-}
-
-/// Reads a file written by [`write_checksummed`]. Returns `None` if it is missing or damaged.
-fn read_checksummed<T: DeserializeOwned>(path: &Path) -> Option<T> {
-    let bytes = fs::read(path).ok()?;
-    let (_, payload) =
-        bytes.split_first_chunk().filter(|(crc, payload)| crc32fast::hash(payload).to_le_bytes() == **crc)?;
-    codec::decode_large(payload).ok()
 }
 
 /// Returns Titan's own directories, which may lie inside a project: the batch directory, its parent (which holds all

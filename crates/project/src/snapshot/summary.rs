@@ -8,7 +8,8 @@ use titan_manager::journal::CommittedContent;
 use titan_proto::files::BlobId;
 use titan_store::hash::symlink_content;
 
-use super::{InputSnapshot, MANIFEST_FILE, SnapshotEntry, SnapshotEntryKind, read_checksummed};
+use super::{InputSnapshot, MANIFEST_FILE, SnapshotEntry, SnapshotEntryKind};
+use crate::checksummed::read_checksummed;
 use crate::files::digest::FileDigest;
 
 /// The paths and digests of one set of shared inputs, sorted by path.

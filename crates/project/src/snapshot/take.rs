@@ -17,13 +17,14 @@ use titan_spec::batch;
 use titan_spec::batch::{Batch, Job};
 use titan_store::dir::SNAPSHOT_DIR;
 
-use super::hash_cache::HashCache;
 use super::{
     ContentLocation, DATA_FILE, InputSnapshot, MANIFEST_FILE, MAX_SNAPSHOT_DATA_BYTES, SharedInputSet, SnapshotEntry,
-    SnapshotEntryKind, titan_directories, write_checksummed,
+    SnapshotEntryKind, titan_directories,
 };
+use crate::checksummed::write_checksummed;
 use crate::files::InputError;
 use crate::files::contents::hash_if_unchanged;
+use crate::files::hash_cache::HashCache;
 use crate::files::implied_dirs::ImpliedDirectories;
 use crate::files::listing::{FileStamp, InputFile, InputFileKind};
 use crate::files::project::{self, SharedFiles};
@@ -152,7 +153,7 @@ fn build_input_sets(
     copied_files: &CopiedFiles,
     root: &Path,
 ) -> Result<Vec<SharedInputSet>, InputError> {
-    let hash_cache = HashCache::open(root);
+    let hash_cache = HashCache::open(root, root);
     let build_entry = |InputFile { task_path, local_path, mode, mtime_ns, kind }: InputFile| {
         let kind = match kind {
             InputFileKind::Directory => SnapshotEntryKind::Directory,

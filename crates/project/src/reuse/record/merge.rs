@@ -210,15 +210,19 @@ impl RecordedJob {
             let latest_ms = latest_ms_by_position.entry(task.position).or_default();
             *latest_ms = task.recorded_at_ms.max(*latest_ms);
         }
-        new_tasks.sort_by_key(RecordedTask::key);
+        // A stable sort would need a second buffer.
+        let sort = |tasks: &mut [RecordedTask]| tasks.sort_unstable_by_key(|task| (task.key(), task.position));
+        sort(&mut new_tasks);
         let replaced_keys: BTreeSet<u64> = new_tasks
             .chunk_by(|a, b| a.key() == b.key())
             .filter(|new| replaces(new, self.tasks_with_key(new[0].key())))
             .map(|new| new[0].key())
             .collect();
         self.tasks.retain(|task| !replaced_keys.contains(&task.key()));
-        self.tasks.extend(new_tasks.into_iter().filter(|task| replaced_keys.contains(&task.key())));
-        self.tasks.sort_by_key(RecordedTask::key);
+        new_tasks.retain(|task| replaced_keys.contains(&task.key()));
+        new_tasks.append(&mut self.tasks);
+        sort(&mut new_tasks);
+        self.tasks = new_tasks;
         let has_run_again = |task: &RecordedTask| latest_ms_by_position[&task.position] > task.recorded_at_ms;
         self.tasks.retain(|task| !(task.is_result_without_files() && has_run_again(task)));
     }

@@ -34,6 +34,8 @@ use crate::snapshot::SharedInputs;
 const MAGIC: &[u8; 8] = b"TITANRC1";
 /// Above this size, a record forgets its oldest results.
 pub const MAX_RECORD_BYTES: usize = 256 << 20;
+/// A batch with a longer journal is not recorded, because that takes several times as much memory.
+const MAX_JOURNAL_BYTES: u64 = 256 << 20;
 /// Above this number of records, the oldest ones whose projects are gone are removed.
 const MAX_RECORDS: usize = 1_000;
 /// Maximum number of records, and of outputs in each, that are compared with a project to find where it came from.
@@ -145,6 +147,10 @@ pub fn is_recorded(batch: &StoredBatch) -> bool {
     fs::read_to_string(batch.path.join(MARKER_FILE)).is_ok_and(|text| text == journal_bytes(batch).to_string())
 }
 
+fn mark_recorded(batch: &StoredBatch, journal_bytes: u64) -> io::Result<()> {
+    titan_fs::write_private_file(&batch.path.join(MARKER_FILE), journal_bytes.to_string().as_bytes())
+}
+
 fn journal_bytes(batch: &StoredBatch) -> u64 {
     batch.path.join(JOURNAL_FILE).metadata().map_or(0, |metadata| metadata.len())
 }
@@ -192,6 +198,16 @@ impl RecordStore {
         now_ms: u64,
     ) -> io::Result<()> {
         let journal_bytes = journal_bytes(stored);
+        if journal_bytes > MAX_JOURNAL_BYTES {
+            self.warnings.push(format!(
+                "batch {} is too large to record, so --reuse will run all tasks of {}",
+                stored.key().id,
+                location.file().display()
+            ));
+            // The batch may have superseded any earlier result.
+            self.write(&location.identity(), Record::default())?;
+            return mark_recorded(stored, journal_bytes);
+        }
         let mut reader = HistoryReader::new(&stored.path, batch);
         // A read error only means that fewer results are reused.
         let _ = reader.catch_up();
@@ -205,7 +221,7 @@ impl RecordStore {
         drop(results);
         drop(reader);
         self.write(&identity, record)?;
-        titan_fs::write_private_file(&stored.path.join(MARKER_FILE), journal_bytes.to_string().as_bytes())
+        mark_recorded(stored, journal_bytes)
     }
 
     /// Makes the record of `location` belong to the directory that is there now.

@@ -9,14 +9,15 @@ use std::sync::Mutex;
 use titan_platform::sync::lock;
 use titan_proto::files::BlobId;
 
-use super::{read_checksummed, write_checksummed};
-use crate::files::listing::FileStamp;
+use super::listing::FileStamp;
+use crate::checksummed::{read_checksummed, write_checksummed};
 
-/// Subdirectory of the local cache, with one file per project.
+/// Subdirectory of the local cache, with one file for each synced project and each batch file.
 const CACHE_SUBDIR: &str = "hashes";
 
-pub(super) struct HashCache {
-    /// The name of the project's cache file in [`CACHE_SUBDIR`].
+#[derive(Debug)]
+pub(crate) struct HashCache {
+    /// The name of the cache file in [`CACHE_SUBDIR`].
     file_name: String,
     /// The hashes that the previous batch saved, sorted by stamp.
     loaded_hashes: Vec<(FileStamp, BlobId)>,
@@ -25,8 +26,9 @@ pub(super) struct HashCache {
 }
 
 impl HashCache {
-    pub(super) fn open(project_root: &Path) -> Self {
-        let file_name = format!("{:08x}", crc32fast::hash(project_root.as_os_str().as_bytes()));
+    /// `owner` is the path of the project or the batch file that the hashes are for.
+    pub(crate) fn open(owner: &Path, project_root: &Path) -> Self {
+        let file_name = format!("{:08x}", crc32fast::hash(owner.as_os_str().as_bytes()));
         let loaded_hashes = titan_fs::cache::existing_dirs()
             .find_map(|cache_dir| read_checksummed(&cache_dir.join(CACHE_SUBDIR).join(&file_name)));
         // On a file system with unreliable timestamps, a file can change without a new stamp. Titan no longer saves
@@ -35,14 +37,14 @@ impl HashCache {
         Self { file_name, loaded_hashes: loaded_hashes.unwrap_or_default(), hashes_to_save: Mutex::default() }
     }
 
-    pub(super) fn loaded_hash(&self, stamp: FileStamp) -> Option<BlobId> {
+    pub(crate) fn loaded_hash(&self, stamp: FileStamp) -> Option<BlobId> {
         let index = self.loaded_hashes.binary_search_by_key(&stamp, |(stamp, _)| *stamp).ok()?;
         Some(self.loaded_hashes[index].1)
     }
 
     /// Returns the loaded hash of a file, or else calls `compute_hash`. The hash is saved for the next batch, unless
     /// the file could still be written without a change to its stamp.
-    pub(super) fn get_or_compute<E>(
+    pub(crate) fn get_or_compute<E>(
         &self,
         path: &Path,
         stamp: FileStamp,
@@ -56,8 +58,12 @@ impl HashCache {
     }
 
     /// Overwrites the cache file. Errors are ignored, because they only slow down the next batch.
-    pub(super) fn save(self) {
-        let mut hashes = std::mem::take(&mut *lock(&self.hashes_to_save));
+    pub(crate) fn save(self) {
+        self.replace(std::mem::take(&mut *lock(&self.hashes_to_save)));
+    }
+
+    /// Like [`Self::save`], for hashes that were collected elsewhere. A write must be certain to change their stamps.
+    pub(crate) fn replace(&self, mut hashes: Vec<(FileStamp, BlobId)>) {
         hashes.sort_unstable();
         hashes.dedup();
         if !hashes.is_empty() && hashes != self.loaded_hashes {
