@@ -148,7 +148,10 @@ impl ReuseCache {
         let results = self.results.as_ref().ok_or(RerunReason::NoResult)?;
         let query = results.index.query(task.job, signature)?;
         let id = results.index.find(&query, &mut lock(&self.state).claims)?;
-        let result = results.check_outputs(id, hasher, may_be_absent)?;
+        let result = results.check_outputs(id, hasher, may_be_absent).map_err(|reason| match reason {
+            RerunReason::Output(path) if results.index.is_temporary(task.job) => RerunReason::TemporaryOutput(path),
+            reason => reason,
+        })?;
         let ran_at_ms = results.index.result(id).origin.ran_at_ms;
         let order = &versions.lock().order;
         lock(&self.state).check_predecessors(task, &signature.producers, ran_at_ms, order)?;

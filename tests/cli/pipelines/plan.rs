@@ -77,3 +77,19 @@ fn detached_rerun_runs_the_successors_of_each_task_that_runs() {
     assert_eq!([printed(&env, &options), printed(&env, "--reuse")], ["c", ""]);
     assert_eq!(env.read_text("C"), "1\n");
 }
+
+#[test]
+fn only_refuses_a_part_of_a_job_together_with_its_consumer() {
+    let make = "name = 'a' | array = { n = [1, 2] } | shell = 'touch m/{n}.x' | outputs = ['m/{n}.*']";
+    let env = project("", &[make, "name = 'b' | inputs = [{ job = 'a' }] | shell = 'ls m'"]);
+    try_run(&env, "--only a:1 --only b").assert_exit_code(2).assert_stderr_contains("must be selected as a whole");
+}
+
+#[test]
+fn run_that_reuses_every_task_contacts_no_host() {
+    let env = chain("");
+    run(&env, "");
+    env.write("c.toml", "[[host]]\nname = 'far'\ncommand = ['touch', 'contacted']\n");
+    run(&env, "--reuse --cluster c.toml").assert_stderr_contains("(unused)");
+    assert!(!env.path("contacted").exists());
+}

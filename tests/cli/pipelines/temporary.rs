@@ -129,6 +129,37 @@ fn only_a_consumer_without_the_files_suggests_until() {
 }
 
 #[test]
+fn only_refuses_every_task_that_would_miss_a_file() {
+    let make =
+        "name = 'make' | array = { n = [1, 2] } | shell = 'echo {n} > m/{n}' | outputs = ['m/{n}'] | temporary = true";
+    let gather = "name = 'gather' | after = ['make'] | inputs = ['m/*'] | shell = 'cat m/*'";
+    let undeclared = "name = 'undeclared' | after = ['make'] | shell = 'cat m/2'";
+    let env = project("", &[make, gather, undeclared, "name = 'notify' | after = ['make'] | shell = 'echo done'"]);
+    run(&env, "");
+    for options in ["--only make:1 --only gather", "--only undeclared"] {
+        try_run(&env, options).assert_exit_code(2).assert_stderr_contains("needs the temporary outputs of 'make'");
+    }
+    assert_eq!(["--only notify", "--only make --only gather"].map(|options| printed(&env, options)), ["done", "1,2"]);
+}
+
+#[test]
+fn plan_of_a_chain_names_the_change_at_its_end() {
+    let copy =
+        "name = 'copy' | inputs = [{ job = 'make' }] | shell = 'cp tmp/t u' | outputs = ['u'] | temporary = true";
+    let env = project("", &[MAKE, copy, "name = 'use' | inputs = [{ job = 'copy' }, 'script'] | shell = 'cat u'"]);
+    sh(&env, "touch in script");
+    run(&env, "");
+    run(&env, "--force make").assert_stderr_contains("running copy: its temporary output u may be needed");
+    env.write("script", "edited");
+    let expected = [
+        "make: will run: 'copy' needs its temporary outputs",
+        "copy: depends on make",
+        "use: will run: script has changed",
+    ];
+    assert_eq!(predictions(&env, ""), expected);
+}
+
+#[test]
 fn job_needs_outputs_and_a_consumer() {
     let order_only = "name = 'use' | after = ['make'] | inputs = ['b.toml'] | shell = 'true'";
     for (jobs, message) in [

@@ -286,10 +286,10 @@ impl<'a> BatchDriver<'a> {
         if is_cancelled {
             self.cancel();
         }
-        if self.is_finished() {
-            let hosts = self.pending_supervisors.iter().filter(|supervisor| !supervisor.is_retired);
-            for host in hosts.map(|supervisor| supervisor.id).collect::<Vec<_>>() {
-                self.notify(&Notification::HostUnneeded { host });
+        if self.settings.reuse_cache.is_enabled() && self.core.manager.has_finished() {
+            // Every task is reused, so no host is contacted.
+            for supervisor in std::mem::take(&mut self.pending_supervisors) {
+                self.notify(&Notification::HostUnneeded { host: supervisor.id });
             }
         }
         let mut join_set = JoinSet::new();

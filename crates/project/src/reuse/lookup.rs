@@ -40,6 +40,7 @@ struct CurrentJob {
     name: String,
     policy: ReusePolicy,
     is_synced: bool,
+    is_temporary: bool,
 }
 
 /// The identity of a task, and the position of its job in the record. All former jobs count as `None`.
@@ -76,8 +77,12 @@ impl ResultIndex {
         let names: BTreeSet<&String> = batch.jobs.iter().map(|job| &job.name).chain(omitted_jobs).collect();
         let former_jobs = record.jobs.keys().enumerate().filter(|(_, name)| !names.contains(name));
         let jobs = batch.jobs.iter();
-        let jobs =
-            jobs.map(|job| CurrentJob { name: job.name.clone(), policy: job.reuse, is_synced: job.sync.is_some() });
+        let jobs = jobs.map(|job| CurrentJob {
+            name: job.name.clone(),
+            policy: job.reuse,
+            is_synced: job.sync.is_some(),
+            is_temporary: job.temporary_for.is_some(),
+        });
         Self {
             root: batch.root.clone(),
             job_names: record.jobs.keys().cloned().collect(),
@@ -148,6 +153,10 @@ impl ResultIndex {
     }
 
     /// Omits what the current batch has recorded before it was resumed.
+    pub(super) fn is_temporary(&self, job: JobId) -> bool {
+        self.jobs[job.0 as usize].is_temporary
+    }
+
     fn ids_with_key(&self, job: usize, key: u64) -> impl Iterator<Item = ResultId> {
         let indexes = self.record.jobs[&self.job_names[job]].indexes_with_key(key);
         indexes.map(move |index| (job, index)).filter(|id| self.task(*id).run != self.own_batch)

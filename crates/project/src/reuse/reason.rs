@@ -32,6 +32,8 @@ pub enum RerunReason {
     ChangedWhileRunning(Vec<u8>),
     #[error("its output {} is missing or has changed", printable_path(.0))]
     Output(Vec<u8>),
+    #[error("its temporary output {} may be needed", printable_path(.0))]
+    TemporaryOutput(Vec<u8>),
     #[error("its last run could not put {} into the project", printable_path(.0))]
     OutputNotInPlace(Vec<u8>),
     #[error("it left its files on {0}, and would now write them elsewhere")]

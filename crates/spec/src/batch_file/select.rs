@@ -25,8 +25,8 @@ pub enum SelectError {
     UnknownTask { job: String, task: String, count: u64 },
     #[error("--only: cannot read the rows of '{job}': {source}")]
     Rows { job: String, source: RowsError },
-    #[error("--only: the rows of '{job}' are needed now, but they come from another selected job")]
-    RowsFromSelectedJob { job: String },
+    #[error("--only: '{job}' gets rows or files from another selected job, so both must be selected as a whole")]
+    PartialProducer { job: String },
     #[error("--only: '{consumer}' needs the temporary outputs of '{producer}', which the project does not have")]
     AbsentTemporary { consumer: String, producer: String },
     #[error("--only: {0}")]
@@ -42,7 +42,9 @@ impl Diagnostic for SelectError {
             Self::Rows { .. } | Self::Join(_) => "run the earlier jobs first, or use --reuse instead".to_owned(),
             Self::UnknownTask { count: 0, .. } => "the job's array is empty".to_owned(),
             Self::UnknownTask { count, .. } => format!("use a task number from 1 to {count}"),
-            Self::RowsFromSelectedJob { .. } => "select whole jobs, or use --until".to_owned(),
+            Self::PartialProducer { .. } => {
+                "select whole jobs, run them one after the other, or use --until".to_owned()
+            }
             Self::AbsentTemporary { consumer, .. } => {
                 let job = quote_for_message(consumer.as_bytes());
                 format!("use --until {job} --force {job} instead, which also runs what the job needs")
@@ -80,6 +82,7 @@ fn find_job(entries: &[JobEntry], option: &'static str, name: &str) -> Result<us
     entries.iter().position(|entry| entry.job.name == name).ok_or_else(|| {
         let names = entries.iter().map(|entry| entry.job.name.as_str());
         let hint = match titan_config::suggest::closest_match(name, names.clone()) {
+            _ if name.contains(':') => format!("{option} takes a whole job; only --only takes a task number"),
             Some(suggestion) => format!("did you mean '{suggestion}'?"),
             None => format!("available jobs: {}", names.collect::<Vec<_>>().join(", ")),
         };

@@ -28,6 +28,8 @@ const ROWS_PER_STEP: u32 = 1_024;
 pub(super) struct NeededTasks {
     /// Each task, with a job that needs it.
     pub(super) consumers: BTreeMap<TaskId, JobId>,
+    /// Why the tasks that need them run. Once their producers are pending, a pass can no longer tell.
+    pub(super) reasons: BTreeMap<TaskId, RerunReason>,
     /// Whether a task also counts as needed if another task of its job is.
     pub(super) covers_whole_jobs: bool,
 }
@@ -215,6 +217,9 @@ impl Pass {
 
     fn decide(&self, task: TaskId) -> Result<(Reuse, InputCaveats), Prediction> {
         let (planned, versions) = (&self.jobs[task.job.0 as usize], &self.context.committed_outputs);
+        if let Some(reason) = self.needed.reasons.get(&task) {
+            return Err(Prediction::WillRun(reason.clone()));
+        }
         let tasks = &*planned.tasks;
         let mut signature = self.context.definition(task, tasks).ok_or(Prediction::WillRun(RerunReason::Service))?;
         let unless_changed =
@@ -301,6 +306,9 @@ impl Pass {
             self.unsettled.insert(task);
         }
         self.note_absent_inputs(task);
+        if let (Prediction::WillRun(reason), true) = (prediction, self.absent_inputs.contains_key(&task)) {
+            self.needed.reasons.insert(task, reason.clone());
+        }
     }
 
     fn note_absent_inputs(&mut self, task: TaskId) {

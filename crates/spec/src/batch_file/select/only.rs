@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use titan_config::templates::Template;
+use titan_config::templates::shell::words::named_paths;
 use titan_config::text::{pluralize, printable};
 use titan_manager::JobDependency;
 use titan_manager::journal::JournaledRows;
@@ -14,6 +15,7 @@ use titan_proto::files::OutputPattern;
 use titan_proto::id::{JobId, TaskId};
 
 use super::{LastRuns, SelectError, find_job, with_dependencies};
+use crate::batch::job::expand_command;
 use crate::batch::{InputSpec, Job, JobValues, TaskArray};
 use crate::batch_file::last_run::LastRun;
 use crate::batch_file::temporary::input_templates;
@@ -100,17 +102,18 @@ impl Selector<'_> {
         entire_jobs.retain(|upstream| !self.is_intact(job, *upstream));
         let mut upstream_jobs: BTreeSet<JobId> = selected.input_jobs().chain(entire_jobs.iter().copied()).collect();
         upstream_jobs.retain(|upstream| !self.is_intact(job, *upstream));
+        // The paths are listed now, but a job that runs again may produce other files than last time.
+        if upstream_jobs.iter().any(|upstream| self.selected.contains_key(upstream)) {
+            return Err(SelectError::PartialProducer { job: selected.name.clone() });
+        }
         for upstream in &upstream_jobs {
             self.read_rows_now(*upstream, job)?;
         }
         if !self.stays_deferred(job) {
             self.read_rows_now(job, job)?;
         }
-        // A job that runs again may produce other files than last time.
-        let last_run =
-            |job: &JobId| (self.last_runs)(&self.entry(*job).job).filter(|_| !self.selected.contains_key(job));
-        let runs: BTreeMap<JobId, LastRun> =
-            upstream_jobs.iter().map(|job| (*job, last_run(job).unwrap_or_default())).collect();
+        let last_run = |job: JobId| (self.last_runs)(&self.entry(job).job).unwrap_or_default();
+        let runs: BTreeMap<JobId, LastRun> = upstream_jobs.iter().map(|job| (*job, last_run(*job))).collect();
         let outputs_of = |task: TaskId| {
             let entry = self.entry(task.job);
             let (values, task_number) = entry.task_values_and_number(task.index);
@@ -151,7 +154,7 @@ impl Selector<'_> {
         if (self.selected.contains_key(&id) && producers.iter().any(|producer| self.selected.contains_key(producer)))
             || joined_jobs.any(|dependency| self.stays_deferred(dependency.job))
         {
-            return Err(SelectError::RowsFromSelectedJob { job: job.name.clone() });
+            return Err(SelectError::PartialProducer { job: job.name.clone() });
         }
         let runs: BTreeMap<JobId, Option<LastRun>> =
             producers.into_iter().map(|producer| (producer, (self.last_runs)(&self.entry(producer).job))).collect();
@@ -237,14 +240,10 @@ impl Selector<'_> {
         let consumer = &self.entry(id).job;
         for producer in self.order.ancestors(id).keys().filter(|producer| !self.is_whole(**producer)) {
             let job = &self.entry(*producer).job;
-            if !job.temporary_for.as_ref().is_some_and(|consumers| consumers.contains(&consumer.name)) {
-                continue;
-            }
+            let Some(consumers) = &job.temporary_for else { continue };
             let is_available = match (self.last_runs)(job) {
-                // The selected tasks of the producer may write all that is missing.
-                _ if self.selected.contains_key(producer) => true,
                 Some(run) => run.absent_paths.is_empty() || !reads_any(self.entry(id), &run.absent_paths),
-                None => false,
+                None => !consumers.contains(&consumer.name),
             };
             if !is_available {
                 return Err(self.absence_error(id, *producer));
@@ -259,7 +258,7 @@ impl Selector<'_> {
     }
 }
 
-/// Returns `true` if a selected task has one of `paths` as an input.
+/// Returns `true` if a selected task has one of `paths` as an input, or declares no files and names one.
 fn reads_any(entry: &JobEntry, paths: &BTreeSet<Vec<u8>>) -> bool {
     let covers_any = |input: DeclaredInput| {
         let pattern = OutputPattern { text: input.local_path, is_glob: input.is_glob };
@@ -277,7 +276,15 @@ fn reads_any(entry: &JobEntry, paths: &BTreeSet<Vec<u8>>) -> bool {
             let text = path.expand_path(&values, number);
             DeclaredInput::new(&text, path.has_glob()).or_else(|_| DeclaredInput::from_any_path(&text)).ok()
         };
+        let names_any = || {
+            let args = expand_command(&entry.job.run, entry.job.interpreter.as_ref(), &values, number);
+            let words = named_paths(&Vec::from_iter(args.into_iter().map(|arg| arg.text)));
+            let inputs = words.iter().filter_map(|word| DeclaredInput::new(word, /* is_glob */ true).ok());
+            // A dot is usually the shell's command.
+            inputs.filter(|input| input.local_path != b".").any(covers_any)
+        };
         input_templates(&entry.job).chain(keyed).filter_map(expand).any(covers_any)
+            || (!entry.job.has_files() && names_any())
     };
     entry.job.sync.is_some()
         || entry.job.shared_inputs.iter().cloned().any(covers_any)
