@@ -88,7 +88,7 @@ struct ReuseState {
     ran_at_ms: BTreeMap<TaskId, u64>,
     /// The latest time at which one of the partners with a key ran.
     partners_ran_at_ms: BTreeMap<PartnerKey, u64>,
-    /// The jobs for which the user has been told why they run.
+    /// The jobs whose reason for running has been printed.
     explained_jobs: BTreeSet<JobId>,
     signed_file_bytes: usize,
 }

@@ -202,7 +202,7 @@ fn find_active_jobs(
 enum Fate {
     Removed,
     Kept,
-    /// An unfinished successor reads none of the files, which Titan may be unable to tell from its placeholders.
+    /// An unfinished successor reads none of the files, which Titan may be unable to infer from its placeholders.
     Unknown,
 }
 

@@ -56,7 +56,7 @@ fn task_whose_script_changed_while_it_waited_is_not_reused() {
 }
 
 #[test]
-fn summary_says_once_that_undeclared_reads_are_not_seen() {
+fn summary_notes_once_that_undeclared_reads_are_not_seen() {
     let declared = "name = 'c' | shell = 'touch o' | outputs = ['o']";
     let env = project("", &["name = 'a' | shell = 'true'", "name = 'b' | shell = 'true'", declared]);
     run(&env, "").assert_stderr_excludes(CAVEAT);

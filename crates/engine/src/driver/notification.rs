@@ -71,7 +71,7 @@ pub enum Notification {
     DownloadProgress { results: TransferSample, traffic: HostTraffic },
     /// The combined progress of slow uploads of the agent.
     ExecutableUploads(TransferSample),
-    /// Says why the first task of a job is not reused. Never sent by a host daemon, which reuses nothing.
+    /// Explains why the first task of a job is not reused. Never sent by a host daemon, which reuses nothing.
     RerunExplained { text: String },
 }
 

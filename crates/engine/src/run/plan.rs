@@ -30,7 +30,7 @@ use pass::{NeededTasks, Pass, PassOutcome};
 
 /// After this many passes, every task with absent outputs runs if a task that may run needs any output of its job.
 const MAX_EXACT_PASSES: u32 = 8;
-/// Maximum number of jobs for which a run says why they are not reused.
+/// Maximum number of jobs for which a run explains why they are not reused.
 const MAX_EXPLAINED_JOBS: usize = 100;
 
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -59,7 +59,7 @@ impl RerunReason {
         matches!(self, Self::Changed(SignaturePart::PythonEnvironment, _) | Self::LegacyMismatch)
     }
 
-    /// Returns the line that says why a task runs, with `other_count` more tasks of its job.
+    /// Returns the line that explains why a task runs, with `other_count` more tasks of its job.
     pub fn announce(&self, naming: &TaskNaming, task: TaskId, other_count: u64) -> String {
         let others =
             if other_count == 0 { String::new() } else { format!(" and {}", pluralize(other_count, "more task")) };

@@ -179,7 +179,7 @@ impl Record {
         Some(run)
     }
 
-    /// Returns `true` if a task has created the file at `path` in `root`, and nobody has changed it since.
+    /// Returns `true` if a task has created the file at `path` in `root`, and it is unchanged.
     pub fn is_unedited_output(&self, root: &Path, path: &[u8]) -> bool {
         let current_blob = || content_at(&root.join(path_from_bytes(path))).ok()?.blob();
         self.written

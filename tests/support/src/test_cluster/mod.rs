@@ -240,6 +240,7 @@ fn is_allowed_leftover(path: &Path) -> bool {
         || path.ancestors().any(is_cache_subdir)
         || batch_state_dirs.iter().any(|dir| path.ends_with(Path::new("home").join(dir)))
         || path.ancestors().any(|dir| dir.ends_with("home/.local/state/titan/batches"))
+        || path.ancestors().any(|dir| dir.ends_with("home/.local/state/titan/records"))
         || path.components().any(|component| component.as_os_str() == "fish")
         || ["/home/worker/.config", "/home/worker/.local", "/home/worker/.local/share"]
             .iter()

@@ -19,7 +19,7 @@ use crate::run::PreparedBatch;
 use crate::tasks::inputs;
 
 impl PreparedBatch<'_> {
-    /// Completes the settled tasks, and tells the driver which other tasks are reused and which run.
+    /// Completes the settled tasks, and stores the decisions about the others for the driver.
     pub async fn apply_plan(&mut self, Plan { jobs, options, reused }: Plan) -> Result<(), Error> {
         self.start_epoch().await?;
         for (id, job) in (0..).map(JobId).zip(jobs) {

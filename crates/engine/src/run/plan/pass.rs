@@ -28,7 +28,7 @@ const ROWS_PER_STEP: u32 = 1_024;
 pub(super) struct NeededTasks {
     /// Each task, with a job that needs it.
     pub(super) consumers: BTreeMap<TaskId, JobId>,
-    /// Why the tasks that need them run. Once their producers are pending, a pass can no longer tell.
+    /// Why the tasks that need them run. Once their producers are pending, a pass can no longer determine it.
     pub(super) reasons: BTreeMap<TaskId, RerunReason>,
     /// Whether a task also counts as needed if another task of its job is.
     pub(super) covers_whole_jobs: bool,

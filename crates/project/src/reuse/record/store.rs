@@ -258,7 +258,7 @@ impl RecordStore {
         self.write(&identity, record)
     }
 
-    /// Tells the projects around `paths` that Titan has just written these files or directories for the user.
+    /// Adds files or directories that Titan has just written for the user to the records of the projects around them.
     pub fn add_exports(&mut self, paths: &[PathBuf]) -> io::Result<()> {
         let paths: Vec<PathBuf> = paths.iter().map(|path| canonical_path(path)).collect();
         for record_path in list_paths(&self.dir) {
