@@ -7,6 +7,7 @@
 //! - [`python`]: installs the project's Python environment on the hosts.
 //! - [`commit`]: moves outputs into the project.
 //! - [`fetch`]: downloads the files that hosts have retained.
+//! - [`report`]: lists the outputs that may differ from those of running the tasks locally.
 //! - [`reuse`]: finds the results of earlier batches that are still valid.
 //!
 //! # The file model
@@ -48,5 +49,6 @@ pub mod commit;
 pub mod fetch;
 pub mod files;
 pub mod python;
+pub mod report;
 pub mod reuse;
 pub mod snapshot;

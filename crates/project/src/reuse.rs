@@ -49,6 +49,7 @@ use titan_store::versions::VersionStore;
 
 use crate::files::SharedVersionIndex;
 use crate::files::contents::InputHasher;
+use crate::files::part_list::{listed_file_bytes, omit_files};
 use crate::snapshot::InputSnapshot;
 use lookup::{Claims, ResultId, ResultIndex};
 use outputs::OutputChecker;
@@ -57,7 +58,6 @@ pub(crate) use outputs::{OutputState, ReusedFile};
 pub use reason::RerunReason;
 use record::Record;
 pub use signature::TaskSignature;
-pub(crate) use signature::part_list;
 
 /// Maximum size of the paths in all signatures of a batch. Later signatures cannot name the file that has changed.
 const MAX_SIGNED_FILE_BYTES: usize = 64 << 20;
@@ -317,9 +317,9 @@ impl ReuseState {
     }
 
     fn signed_entry(&mut self, task: TaskId, mut signature: StoredSignature) -> JournalEntry {
-        let size_bytes = signature::listed_file_bytes(&signature.parts);
+        let size_bytes = listed_file_bytes(&signature.parts);
         if self.signed_file_bytes + size_bytes > MAX_SIGNED_FILE_BYTES {
-            signature::omit_files(&mut signature.parts);
+            omit_files(&mut signature.parts);
         } else {
             self.signed_file_bytes += size_bytes;
         }

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use kernels::SinkReport;
 use titan_manager::{BatchCompletion, HostId};
-use titan_project::files::OutputReport;
+use titan_project::report::OutputReport;
 use titan_spec::batch::JobDurations;
 use titan_store::shutdown::ShutdownReason;
 

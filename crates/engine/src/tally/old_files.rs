@@ -1,7 +1,7 @@
 //! The warnings about files that tasks or axes may have got from an earlier run.
 
 use titan_config::text::format_path_list;
-use titan_project::files::OldFiles;
+use titan_project::report::OldFiles;
 use titan_proto::id::JobId;
 use titan_spec::batch::Batch;
 

@@ -9,17 +9,16 @@
 //! - `git`: finds git's tracked files and ignore files.
 //! - [`chunk`]: locates the part of a split file that a task reads from stdin.
 //! - [`contents`]: hashes input files, and reads ranges of them for upload. `hash_cache`: keeps hashes between batches.
+//! - `part_list`: hashes and lists the parts of a signature.
 //! - [`digest`]: what `--reuse` compares of a file. [`named`]: observes the local files that a command names.
 //! - `version_index`: records which task wrote which version of each file.
 //! - [`view`]: selects the file versions that a task receives from the tasks that it depends on.
 //! - [`output_tree`]: presents a job's outputs to the axes that fan out over them.
 //! - [`provenance`]: finds the files that a task reads although no predecessor produced them. `output_catalog`: finds
-//!   whether a file could be an output. `old_inputs`: selects the files to warn about.
+//!   whether a file could be an output.
 //! - `temporary`: finds the temporary outputs that a task reads.
 //! - [`check`]: verifies that a host sends only the declared outputs.
 //! - `companions`: recognizes files that are valid only together, such as a database and its write-ahead log.
-//! - `report`: lists the outputs that may differ from those of running the tasks locally.
-//! - `stale`: finds files that match a declared output but predate the batch.
 //! - `error`: errors from listing and reading inputs.
 
 pub mod check;
@@ -34,22 +33,18 @@ pub(crate) mod hash_cache;
 pub mod implied_dirs;
 pub mod listing;
 pub mod named;
-mod old_inputs;
 pub mod output_catalog;
 pub mod output_tree;
+pub(crate) mod part_list;
 pub mod project;
 pub mod provenance;
-mod report;
-mod stale;
 mod temporary;
-mod version_index;
+pub(crate) mod version_index;
 pub mod view;
 
 use titan_proto::id::JobId;
 
 pub use error::InputError;
-pub use old_inputs::OldFiles;
-pub use report::{OutputConflict, OutputReport};
 use titan_spec::paths::{DeclaredInput, DeclaredOutput};
 pub use version_index::{FileAuthor, OutputVersion, SharedVersionIndex, VersionLocation};
 

@@ -19,7 +19,7 @@ use super::SharedVersionIndex;
 use super::contents::InputHasher;
 use super::digest::short_hash;
 use super::listing::{FileStamp, mtime_ns};
-use crate::reuse::part_list;
+use super::part_list::part_list;
 
 /// A larger file is compared by its size and modification time, because every run would have to read it.
 const MAX_HASHED_BYTES: u64 = 16 << 20;

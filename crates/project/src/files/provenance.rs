@@ -181,7 +181,7 @@ impl ProvenanceCheck {
     }
 }
 
-pub(super) fn has_undeclared_outputs(job: &Job) -> bool {
+pub(crate) fn has_undeclared_outputs(job: &Job) -> bool {
     job.sync.is_some() && job.outputs.is_empty()
 }
 

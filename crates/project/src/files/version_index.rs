@@ -28,7 +28,7 @@ const MIN_TASK_ID: TaskId = TaskId { job: JobId(0), index: 0 };
 const MAX_TASK_ID: TaskId = TaskId { job: JobId(u32::MAX), index: u32::MAX };
 
 /// A local path. It is reference-counted, because several maps use it as a key.
-pub(super) type PathKey = Arc<[u8]>;
+pub(crate) type PathKey = Arc<[u8]>;
 
 /// A shared handle to the [`VersionIndex`] of a batch.
 #[derive(Debug, Clone, Default)]
@@ -48,10 +48,10 @@ pub struct VersionIndex {
     /// The path, content hash and author of every file or symlink that has been committed, including replaced ones.
     content_history: BTreeSet<(PathKey, BlobId, Option<TaskId>)>,
     /// The journal's notes about outputs that were saved under another name, or could not be written to the project.
-    pub(super) renamed_or_blocked_notes: BTreeMap<(TaskId, PathKey), OutputNoteKind>,
+    pub(crate) renamed_or_blocked_notes: BTreeMap<(TaskId, PathKey), OutputNoteKind>,
     absent_outputs: BTreeSet<(TaskId, PathKey)>,
     /// The warnings for the user about each path, with the last task that caused each one.
-    pub(super) caveats: BTreeMap<(OutputCaveat, PathKey), TaskId>,
+    pub(crate) caveats: BTreeMap<(OutputCaveat, PathKey), TaskId>,
     /// Paths at which the outputs of two tasks have conflicted.
     task_conflict_paths: BTreeSet<PathKey>,
     inode_index: InodeIndex,
@@ -316,7 +316,7 @@ impl VersionIndex {
     }
 
     /// Returns the tasks that have written `path`, or have deleted it.
-    pub(super) fn writers(&self, path: &PathKey) -> impl Iterator<Item = TaskId> + use<'_> {
+    pub(crate) fn writers(&self, path: &PathKey) -> impl Iterator<Item = TaskId> + use<'_> {
         let versions = self.versions_in_range(path, &(MIN_TASK_ID..=MAX_TASK_ID));
         versions.filter(|(_, version)| !version.content.is_unchanged()).map(|(task, _)| task)
     }
@@ -339,7 +339,7 @@ impl VersionIndex {
     }
 
     /// Returns each path that starts with `prefix` and has at least one version, without duplicates.
-    pub(super) fn paths_with_prefix<'a>(&'a self, prefix: &[u8]) -> impl Iterator<Item = &'a PathKey> {
+    pub(crate) fn paths_with_prefix<'a>(&'a self, prefix: &[u8]) -> impl Iterator<Item = &'a PathKey> {
         let first_path_from =
             |start: (PathKey, TaskId)| self.versions_by_path.range(start..).next().map(|((path, _), _)| path);
         iter::successors(first_path_from((prefix.into(), MIN_TASK_ID)), move |path| {
@@ -377,12 +377,12 @@ impl VersionIndex {
     }
 
     /// Returns `true` if a file with an author has been committed at `path`.
-    pub(super) fn has_authored_commit_at(&self, path: &[u8]) -> bool {
+    pub(crate) fn has_authored_commit_at(&self, path: &[u8]) -> bool {
         self.authors_at(path).any(|task| task.is_some())
     }
 
     /// Returns `true` if a successor of `task` has written `path`.
-    pub(super) fn is_written_by_successor(&self, task: TaskId, path: &PathKey) -> bool {
+    pub(crate) fn is_written_by_successor(&self, task: TaskId, path: &PathKey) -> bool {
         let successors = self
             .jobs_with_versions_at(path)
             .filter(|job| *job > task.job)

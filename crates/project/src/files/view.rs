@@ -346,7 +346,7 @@ impl InputView {
 
 /// Matches `path` against `pattern`. As in a shell, hidden names match only if the pattern spells out the leading dot:
 /// `d/*` does not match `d/.env`, but `d/.*` does.
-pub(super) fn matches_like_shell(pattern: &OutputPattern, path: &[u8]) -> bool {
+pub(crate) fn matches_like_shell(pattern: &OutputPattern, path: &[u8]) -> bool {
     let count_hidden = |path: &[u8]| path.split(|byte| *byte == b'/').filter(|name| name.starts_with(b".")).count();
     pattern.matches(path) && count_hidden(path) <= count_hidden(&pattern.text)
 }

@@ -10,7 +10,8 @@ use titan_spec::batch::{Batch, BatchKind, ReusePolicy};
 use super::reason::{RerunReason, compare_parts};
 use super::record::{NotReusable, Record, RecordedResult, RecordedSignature, RecordedTask};
 use super::shared::SharedInputComparer;
-use super::signature::{TaskSignature, part_list};
+use super::signature::TaskSignature;
+use crate::files::part_list::part_list;
 use crate::snapshot::InputSnapshot;
 
 /// Maximum number of results with the same key or identity that a task is compared with.

@@ -15,7 +15,7 @@ use titan_store::history::BatchHistory;
 use super::merge::BatchResults;
 use super::store::{self, ProjectLocation, RecordStore};
 use super::*;
-use crate::reuse::part_list;
+use crate::files::part_list::part_list;
 
 const TASK: TaskId = TaskId { job: JobId(0), index: 0 };
 

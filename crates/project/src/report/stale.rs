@@ -9,7 +9,7 @@ use titan_config::paths::resolve_path;
 use titan_proto::files::{OutputPattern, has_glob, is_cache_or_git_name, unescape_glob};
 use titan_spec::paths::{path_from_bytes, path_to_bytes};
 
-use super::version_index::VersionIndex;
+use crate::files::version_index::VersionIndex;
 
 /// Maximum number of paths that are compared with a pattern, which limits the search to about a second.
 const MAX_COMPARISONS: usize = 2_000_000;

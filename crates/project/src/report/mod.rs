@@ -1,5 +1,11 @@
 //! Summarizes how the outputs in the project differ from those of a *local run*, in which the same tasks would run one
 //! after another in the project directory.
+//!
+//! - `old_inputs`: selects the files from earlier runs to warn about.
+//! - `stale`: finds files that match a declared output but predate the batch.
+
+mod old_inputs;
+mod stale;
 
 use std::path::Path;
 
@@ -10,9 +16,9 @@ use titan_proto::id::TaskId;
 use titan_spec::batch::Batch;
 use titan_spec::paths::path_from_bytes;
 
-use super::OldFiles;
-use super::stale::StaleSearch;
-use super::version_index::VersionIndex;
+use crate::files::version_index::VersionIndex;
+pub use old_inputs::OldFiles;
+use stale::StaleSearch;
 
 /// An output that was saved under another name, such as `out/log.k3f9-2.txt` for `out/log.txt`, because it conflicted
 /// with an existing file.

@@ -14,10 +14,10 @@ use titan_spec::batch::{AxisValues, Batch, InputSpec, Job};
 use titan_spec::order::DependencyScope;
 use titan_spec::paths::path_from_bytes;
 
-use super::output_catalog::{OutputCatalog, project_path};
-use super::provenance::has_undeclared_outputs;
-use super::version_index::VersionIndex;
-use super::view::matches_like_shell;
+use crate::files::output_catalog::{OutputCatalog, project_path};
+use crate::files::provenance::has_undeclared_outputs;
+use crate::files::version_index::VersionIndex;
+use crate::files::view::matches_like_shell;
 use crate::reuse::record::Record;
 use crate::snapshot::SharedInputs;
 
