@@ -7,8 +7,9 @@ use titan_proto::files::BlobId;
 use titan_proto::id::{AttemptId, Epoch, JobId, TaskId};
 use titan_proto::message::RetainedFiles;
 
+use super::outputs::{CommittedContent, CommittedFile, OutputCaveat, OutputNote, OutputNoteKind};
 use super::rows::RowChunk;
-use super::signature::{NamedFilesCheck, ResultOrigin, StoredSignature};
+use super::signature::{NamedFilesCheck, ResultOrigin, StoredSignature, TaskFingerprint, TaskIdentity};
 use crate::control::RequestId;
 use crate::effect::{BatchCompletion, FinishReason, ManagerRecord};
 use crate::event::HostId;
@@ -88,94 +89,6 @@ pub enum JournalEntry {
     NamedFilesChecked { task: TaskId, check: NamedFilesCheck },
     /// The files and notes that were journaled for a completed task are void, because its result is committed again.
     OutputsWithdrawn { task: TaskId },
-}
-
-/// An annotation on one of a task's output paths.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct OutputNote {
-    /// The task that the note applies to.
-    pub task: TaskId,
-    /// The local path.
-    pub path: Vec<u8>,
-    /// The content of the note.
-    pub kind: OutputNoteKind,
-}
-
-/// The kinds of [`OutputNote`].
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum OutputNoteKind {
-    /// The file was saved under another name, because of a conflict.
-    Renamed {
-        /// The path under which the file was saved.
-        saved_as: Vec<u8>,
-        /// The path that was already in use: the file's own, or that of a related file.
-        conflicting_path: Vec<u8>,
-        /// The task that wrote the conflicting path first, or `None` if the file there is the user's.
-        other_task: Option<TaskId>,
-    },
-    /// The file could not be written to the project, because something else is in the way of its path.
-    Blocked {
-        /// See [`CommittedFile::prefix_len`].
-        prefix_len: u32,
-        /// The file's type and content hash.
-        content: CommittedContent,
-        /// A description of the obstruction.
-        reason: String,
-    },
-    /// A caveat about the path. Other tasks of the job may omit the same caveat.
-    Caveat(OutputCaveat),
-    /// The path is in a cache directory, which is passed to dependent tasks but not written to the project.
-    Cached(CommittedContent),
-    /// The attributes with which the task wrote the file or directory. They are journaled if the batch has
-    /// dependencies: dependent tasks receive files from a store that holds one copy per content, and therefore cannot
-    /// preserve the attributes of each version.
-    Attributes(FileAttributes),
-    /// The file is a temporary output that has been removed from the project, or was never written there.
-    Absent,
-}
-
-/// The metadata of a file version.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct FileAttributes {
-    /// The permission bits.
-    pub mode: u32,
-    /// The modification time, since the Unix epoch.
-    pub mtime_ns: i64,
-}
-
-/// A way in which an output path may differ from the result of a local run.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub enum OutputCaveat {
-    /// Several independent tasks wrote the path, and only one version is retained.
-    MultipleWriters,
-    /// The task deleted the path, but the local file was not deleted.
-    Deleted,
-    /// The path is a declared output, but the task only received it as an input and did not write it.
-    NotWritten,
-    /// The path is the glob pattern of a declared output directory that already existed, so it may also match older
-    /// files.
-    MayMatchOldFiles,
-    /// The path is an output of an upstream task, and the user edited it before this task received it.
-    Edited,
-    /// The path is a cache directory in which independent upstream tasks have changed the same files.
-    ContestedCache,
-    /// The output replaced an executable file that was not an input of the task. The new file is not executable,
-    /// locally or in dependent tasks.
-    NotExecutable,
-    /// The task set the file's mode, and a local run might have produced a different mode.
-    UncertainMode,
-    /// The task got this file, which matches a declared output of the batch, but no predecessor had produced it.
-    OldInput,
-    /// Like [`Self::OldInput`], for a file that only a job without declared outputs could produce.
-    PossiblyOldInput,
-}
-
-impl OutputNoteKind {
-    /// Returns true if the note is about a file that the task received. Only the manager that started it knows those.
-    pub fn is_about_input(&self) -> bool {
-        use OutputCaveat::{ContestedCache, Edited, OldInput, PossiblyOldInput};
-        matches!(self, Self::Caveat(Edited | ContestedCache | OldInput | PossiblyOldInput))
-    }
 }
 
 /// A host that was added while the batch ran.
@@ -406,31 +319,6 @@ impl JournalEntry {
     }
 }
 
-/// A hash of a task's definition: the first half of a SHA-256. This is enough to distinguish tasks, unless a collision
-/// is crafted deliberately.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct TaskIdentity(pub [u8; 16]);
-
-impl TaskIdentity {
-    /// Truncates a SHA-256 to an identity.
-    pub fn from_sha256(sha256: BlobId) -> Self {
-        Self(*sha256.0.first_chunk().expect("a SHA-256 has 32 bytes"))
-    }
-}
-
-/// Short hashes of the parts of a [`TaskIdentity`], as batch format 5 stores them.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct TaskFingerprint {
-    /// Recognizes the task after a change: the paths of its outputs, or else its values.
-    pub key: u64,
-    /// The command, its interpreter and its setup script.
-    pub command: u32,
-    /// The environment variables and services.
-    pub environment: u32,
-    /// The task's own inputs, and the files that its script names.
-    pub files: u32,
-}
-
 /// The information needed to show a job's tasks by name.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JobDisplayInfo {
@@ -438,64 +326,4 @@ pub struct JobDisplayInfo {
     pub name: String,
     /// Number of consecutive tasks that form a group. Users see the tasks numbered by group.
     pub group_size: u32,
-}
-
-/// A committed output: a file, symlink or directory.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct CommittedFile {
-    /// The local path, either absolute or relative to the batch's working directory.
-    pub path: Vec<u8>,
-    /// Length in bytes of the local prefix of `path`. The rest is the file's path within the task's scratch directory.
-    pub prefix_len: u32,
-    /// The file's type and content hash.
-    pub content: CommittedContent,
-}
-
-/// The type and content hash of a committed output.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum CommittedContent {
-    /// A regular file, with the hash of its content.
-    File(BlobId),
-    /// A symlink with an unknown target, as stored by batch formats up to 3.
-    LegacySymlink,
-    /// A directory.
-    Directory,
-    /// An input file that the task has not changed. A version written by another task takes precedence.
-    UnchangedInput(BlobId),
-    /// A symlink, with the hash of its target.
-    Symlink(BlobId),
-    /// Like [`Self::UnchangedInput`], for a symlink.
-    UnchangedSymlink(BlobId),
-    /// An input that the task has deleted. The local file is not deleted, but dependent tasks do not receive it.
-    Deleted,
-    /// Like [`Self::UnchangedInput`], for a directory.
-    UnchangedDirectory,
-}
-
-impl CommittedContent {
-    /// Returns the blob ID (content hash) of a file or symlink. It is zero for [`Self::LegacySymlink`].
-    pub fn blob(self) -> Option<BlobId> {
-        match self {
-            Self::File(blob) | Self::UnchangedInput(blob) | Self::Symlink(blob) | Self::UnchangedSymlink(blob) => {
-                Some(blob)
-            }
-            Self::LegacySymlink => Some(BlobId::default()),
-            Self::Directory | Self::UnchangedDirectory | Self::Deleted => None,
-        }
-    }
-
-    /// Returns true for a symlink.
-    pub fn is_symlink(self) -> bool {
-        matches!(self, Self::LegacySymlink | Self::Symlink(_) | Self::UnchangedSymlink(_))
-    }
-
-    /// Returns true for a directory.
-    pub fn is_directory(self) -> bool {
-        matches!(self, Self::Directory | Self::UnchangedDirectory)
-    }
-
-    /// Returns true for an input that is among the outputs although the task has not changed it.
-    pub fn is_unchanged(self) -> bool {
-        matches!(self, Self::UnchangedInput(_) | Self::UnchangedSymlink(_) | Self::UnchangedDirectory)
-    }
 }

@@ -6,6 +6,7 @@
 //! # Layout
 //! - this file: writing and reading a journal.
 //! - [`entry`]: the entry types.
+//! - [`outputs`]: the files that tasks have written.
 //! - [`recovered`]: the state of a batch, rebuilt from its entries.
 //! - [`rows`]: the rows of jobs that fan out at run time.
 //! - [`signature`]: what a later batch needs to reuse a task's result.
@@ -13,6 +14,7 @@
 
 pub mod durability_gate;
 pub mod entry;
+pub mod outputs;
 pub mod recovered;
 pub mod rows;
 pub mod signature;
@@ -24,13 +26,14 @@ use titan_proto::codec::{self, CodecError};
 use titan_wal::{WalFormat, WalFrame, WalWriter};
 
 pub use durability_gate::DurabilityGate;
-pub use entry::{
-    AddedHost, BootId, CommittedContent, CommittedFile, FileAttributes, HostTraffic, JobDisplayInfo, JournalEntry,
-    OutputCaveat, OutputNote, OutputNoteKind, TaskFingerprint, TaskIdentity, TimelineEvent, WasteReason,
-};
+pub use entry::{AddedHost, BootId, HostTraffic, JobDisplayInfo, JournalEntry, TimelineEvent, WasteReason};
+pub use outputs::{CommittedContent, CommittedFile, FileAttributes, OutputCaveat, OutputNote, OutputNoteKind};
 pub use recovered::RecoveredState;
 pub use rows::{JournaledRows, RowChunk};
-pub use signature::{BatchKey, NamedFilesCheck, PartList, ResultOrigin, SignaturePart, StoredSignature, WorkdirKind};
+pub use signature::{
+    BatchKey, NamedFilesCheck, PartList, ResultOrigin, SignaturePart, StoredSignature, TaskFingerprint, TaskIdentity,
+    WorkdirKind,
+};
 pub use titan_wal::WalStorage;
 
 const FORMAT: WalFormat = WalFormat { magic: *b"TITANJNL", version: 2, max_payload_bytes: codec::MAX_MESSAGE_BYTES };

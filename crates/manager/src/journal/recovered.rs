@@ -19,9 +19,8 @@ use titan_proto::id::{AttemptId, Epoch, JobId, TaskId};
 use titan_proto::message::ResultSummary;
 use titan_proto::time::Timestamp;
 
-use super::entry::{
-    AddedHost, BootId, CommittedFile, JobDisplayInfo, JournalEntry, OutputNote, TimelineEvent, WasteReason,
-};
+use super::entry::{AddedHost, BootId, JobDisplayInfo, JournalEntry, TimelineEvent, WasteReason};
+use super::outputs::{CommittedFile, OutputNote};
 use super::rows::JournaledRows;
 use crate::control::{ControlCommand, ControlState, ParameterValues};
 use crate::effect::{BatchCompletion, FinishReason, ManagerRecord, TaskOutcome};
@@ -256,8 +255,12 @@ impl RecoveredState {
                     }
                 }
             }
-            JournalEntry::TaskSigned { task, .. } => drop(self.reused_tasks.remove(&task)),
-            JournalEntry::TaskReused { task, origin } => drop(self.reused_tasks.insert(task, origin.ran_at_ms)),
+            JournalEntry::TaskSigned { task, .. } => {
+                self.reused_tasks.remove(&task);
+            }
+            JournalEntry::TaskReused { task, origin } => {
+                self.reused_tasks.insert(task, origin.ran_at_ms);
+            }
             JournalEntry::TaskIdentified { .. }
             | JournalEntry::TaskFingerprinted { .. }
             | JournalEntry::NamedFilesChecked { .. }

@@ -1,12 +1,10 @@
-//! What the journal stores about a task so that a later batch can reuse its result. Since batch format 6.
+//! What the journal stores about a task so that a later batch can reuse its result.
 
 use serde::{Deserialize, Serialize};
 use titan_proto::files::BlobId;
 use titan_proto::id::{AttemptId, TaskId};
 
-use super::entry::TaskIdentity;
-
-/// What a task was started with.
+/// What a task was started with. Since batch format 6.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StoredSignature {
     /// Recognizes the task after a change: a hash of the paths of its outputs, or else of its values.
@@ -91,4 +89,29 @@ pub struct ResultOrigin {
     pub ran_at_ms: u64,
     /// The name of the host on which a task without outputs may have left files, and the kind of their directory.
     pub left_files_on: Option<(String, WorkdirKind)>,
+}
+
+/// A hash of a task's definition: the first half of a SHA-256. This is enough to distinguish tasks, unless a collision
+/// is crafted deliberately.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct TaskIdentity(pub [u8; 16]);
+
+impl TaskIdentity {
+    /// Truncates a SHA-256 to an identity.
+    pub fn from_sha256(sha256: BlobId) -> Self {
+        Self(*sha256.0.first_chunk().expect("a SHA-256 has 32 bytes"))
+    }
+}
+
+/// Short hashes of the parts of a [`TaskIdentity`], as batch format 5 stores them.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TaskFingerprint {
+    /// Recognizes the task after a change: the paths of its outputs, or else its values.
+    pub key: u64,
+    /// The command, its interpreter and its setup script.
+    pub command: u32,
+    /// The environment variables and services.
+    pub environment: u32,
+    /// The task's own inputs, and the files that its script names.
+    pub files: u32,
 }

@@ -13,6 +13,7 @@
 //! - [`digest`]: what `--reuse` compares of a file. [`named`]: observes the local files that a command names.
 //! - `version_index`: records which task wrote which version of each file.
 //! - [`view`]: selects the file versions that a task receives from the tasks that it depends on.
+//! - `version_file`: finds the local file that has such a version.
 //! - [`output_tree`]: presents a job's outputs to the axes that fan out over them.
 //! - [`provenance`]: finds the files that a task reads although no predecessor produced them. `output_catalog`: finds
 //!   whether a file could be an output.
@@ -39,6 +40,7 @@ pub(crate) mod part_list;
 pub mod project;
 pub mod provenance;
 mod temporary;
+mod version_file;
 pub(crate) mod version_index;
 pub mod view;
 

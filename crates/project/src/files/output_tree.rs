@@ -15,8 +15,8 @@ use titan_spec::paths::{path_from_bytes, path_to_bytes};
 
 use super::contents::InputHasher;
 use super::output_catalog::project_path;
+use super::version_file::input_file_for_version;
 use super::version_index::{OutputVersion, VersionIndex};
-use super::view::input_file_for_version;
 
 pub struct OutputTree<'a> {
     root: &'a Path,

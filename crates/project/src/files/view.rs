@@ -8,20 +8,20 @@
 //! predecessor's version was saved.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use titan_blobs::database::is_database;
 use titan_config::paths::resolve_path;
 use titan_manager::journal::{CommittedContent, FileAttributes, OutputCaveat};
 use titan_proto::files::{CACHE_MARKER_FILES, FileEntry, OutputPattern, is_safe_relative_path, parent_dirs};
 use titan_proto::id::{JobId, TaskId};
-use titan_spec::paths::{DeclaredInput, path_from_bytes, path_to_bytes, printable_path};
+use titan_spec::paths::{DeclaredInput, path_from_bytes, path_to_bytes};
 
 use super::contents::{InputHasher, InputListing};
 use super::digest::FileDigest;
 use super::implied_dirs::{ImpliedDirectories, is_occupied};
 use super::listing::{self, InputFile, InputFileKind, resolve_inputs, task_path_for_match};
+use super::version_file::{input_file_for_version, removal_entry};
 use super::version_index::{OutputVersion, PathKey, VersionIndex, VersionLocation};
 use super::{InputError, TaskFiles, companions};
 
@@ -418,84 +418,5 @@ fn merge_directory_attributes(versions: &mut [OutputVersion]) {
         .reduce(|a, b| FileAttributes { mode: a.mode & b.mode, mtime_ns: a.mtime_ns.max(b.mtime_ns) });
     if let [first @ OutputVersion { content: CommittedContent::Directory, .. }, ..] = versions {
         first.attributes = merged_attributes;
-    }
-}
-
-/// Returns an input file that is not read from the local disk, and therefore has an empty local path.
-fn input_file_without_source(
-    FileEntry { path: task_path, mode, mtime_ns, .. }: FileEntry,
-    kind: InputFileKind,
-) -> InputFile {
-    InputFile { task_path, local_path: PathBuf::new(), mode, mtime_ns, kind }
-}
-
-/// Returns an entry that makes the agent omit the shared input at `task_path`.
-fn removal_entry(task_path: &[u8]) -> InputFile {
-    input_file_without_source(FileEntry::directory(task_path.to_vec()).into_removal(), InputFileKind::Directory)
-}
-
-/// Returns the input file from which the task receives `version`.
-///
-/// The copy in the batch's version store is preferred. Without one, the file is read at its committed path, where the
-/// user may have edited it.
-pub(super) fn input_file_for_version(
-    task_path: &[u8],
-    root: &Path,
-    committed_path: &[u8],
-    version: &OutputVersion,
-    hasher: &InputHasher,
-) -> Result<InputFile, InputError> {
-    let to_input_file = |path: &Path, metadata: std::io::Result<fs::Metadata>| {
-        let file = metadata.and_then(|metadata| InputFile::new(task_path.to_vec(), path.to_owned(), &metadata));
-        file.map_err(|error| InputError::unreadable(path, error))?
-            .ok_or_else(|| InputError::ChangedDuringUpload(path.to_owned()))
-    };
-    let with_version_attributes = |file: InputFile| match version.attributes {
-        Some(FileAttributes { mode, mtime_ns }) => InputFile { mode, mtime_ns, ..file },
-        None => file,
-    };
-    let local_path = &resolve_path(root, path_from_bytes(committed_path));
-    let default_entry = FileEntry::directory(task_path.to_vec());
-    if version.is_absent_file() {
-        return Err(InputError::AbsentTemporary(printable_path(committed_path)));
-    }
-    // A version is outdated if the user has edited the file, and chose to use the edit when resuming the batch. Send
-    // the file as it is now.
-    if hasher.version_store.is_outdated(version.task, committed_path) {
-        let metadata = if version.content.is_symlink() { local_path.symlink_metadata() } else { local_path.metadata() };
-        return if metadata.is_ok() { to_input_file(local_path, metadata) } else { Ok(removal_entry(task_path)) };
-    }
-    match version.content {
-        CommittedContent::Deleted => Ok(removal_entry(task_path)),
-        CommittedContent::Directory | CommittedContent::UnchangedDirectory => match local_path.is_dir() {
-            true => to_input_file(local_path, local_path.metadata()).map(with_version_attributes),
-            false => Ok(with_version_attributes(input_file_without_source(default_entry, InputFileKind::Directory))),
-        },
-        CommittedContent::Symlink(blob) | CommittedContent::UnchangedSymlink(blob) => {
-            let target =
-                fs::read(hasher.version_store.path(blob)).map_err(|error| InputError::unreadable(local_path, error))?;
-            Ok(input_file_without_source(default_entry, InputFileKind::Symlink { target }))
-        }
-        CommittedContent::LegacySymlink => to_input_file(local_path, local_path.symlink_metadata()),
-        CommittedContent::File(blob) | CommittedContent::UnchangedInput(blob) => {
-            // Examine the project's copy before checking the version store. A version is added to the store before the
-            // project's copy is replaced, so in this order at least one of the two has the version.
-            let project_copy = to_input_file(local_path, local_path.metadata());
-            let Some(stored_path) = Some(hasher.version_store.path(blob)).filter(|path| path.exists()) else {
-                return project_copy;
-            };
-            match project_copy.as_ref().map(|file| &file.kind) {
-                // Batches from older releases (journal formats up to 3) have no recorded attributes. The store keeps
-                // one copy per content, so that copy may have another file's attributes. Prefer the project's copy if
-                // its content is still the same.
-                Ok(&InputFileKind::File { stamp })
-                    if version.attributes.is_none()
-                        && hasher.get_or_compute_hash(local_path, stamp).ok() == Some(blob) =>
-                {
-                    project_copy
-                }
-                _ => to_input_file(&stored_path, stored_path.metadata()).map(with_version_attributes),
-            }
-        }
     }
 }

@@ -8,7 +8,7 @@ use titan_proto::id::{AttemptId, Epoch, JobId, TaskId};
 use super::{HostCounts, RecoveredResult, RecoveredState, RecoveredTask, RecoveredTaskState};
 use crate::effect::{AcceptedResult, TaskOutcome};
 use crate::event::HostId;
-use crate::journal::entry::CommittedFile;
+use crate::journal::outputs::CommittedFile;
 use crate::status::{TaskCounts, TaskLifecycle};
 
 impl RecoveredState {
