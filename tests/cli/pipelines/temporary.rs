@@ -133,13 +133,44 @@ fn only_refuses_every_task_that_would_miss_a_file() {
     let make =
         "name = 'make' | array = { n = [1, 2] } | shell = 'echo {n} > m/{n}' | outputs = ['m/{n}'] | temporary = true";
     let gather = "name = 'gather' | after = ['make'] | inputs = ['m/*'] | shell = 'cat m/*'";
-    let undeclared = "name = 'undeclared' | after = ['make'] | shell = 'cat m/2'";
-    let env = project("", &[make, gather, undeclared, "name = 'notify' | after = ['make'] | shell = 'echo done'"]);
+    let named = "name = 'named' | after = ['gather'] | shell = 'cat m/2'";
+    let script = "name = 'script' | after = ['make'] | shell = 'sh s.sh'";
+    let notify = "name = 'notify' | after = ['gather'] | shell = 'echo done'";
+    let env = project("", &[make, gather, named, script, notify]);
+    env.write("s.sh", "cat m/1");
     run(&env, "");
-    for options in ["--only make:1 --only gather", "--only undeclared"] {
+    for options in ["--only make:1 --only gather", "--only named", "--only script"] {
         try_run(&env, options).assert_exit_code(2).assert_stderr_contains("needs the temporary outputs of 'make'");
     }
     assert_eq!(["--only notify", "--only make --only gather"].map(|options| printed(&env, options)), ["done", "1,2"]);
+}
+
+#[test]
+fn task_that_declares_no_files_gets_those_of_the_tasks_that_it_waits_for() {
+    let make =
+        "name = 'make' | array = { n = [1, 2] } | shell = 'echo {n} > m/{n}' | outputs = ['m/{n}'] | temporary = true";
+    let gather = "name = 'gather' | inputs = [{ job = 'make' }] | shell = 'cp m/1 all' | outputs = ['all']";
+    let count = "name = 'count' | after = ['make'] | shell = 'sh s.sh'";
+    let notify = "name = 'notify' | after = ['gather'] | shell = 'echo done' | reuse = false";
+    let env = project("", &[make, gather, count, notify]);
+    env.write("s.sh", "cat m/* | wc -l");
+    assert_eq!(printed(&env, ""), "2,done");
+    assert_eq!(predictions(&env, "")[..2], ["make:1: reused", "make:2: reused"]);
+    env.write("s.sh", "cat m/* | wc -c");
+    assert_eq!(printed(&env, "--reuse"), "4,done");
+    assert!(!env.path("m/1").exists());
+}
+
+#[test]
+fn fan_out_that_declares_no_files_gets_the_files_that_it_names() {
+    let list = "name = 'list' | inputs = [{ job = 'make' }, 'rows'] | shell = 'cp rows l' | outputs = ['l']";
+    let more = "name = 'more' | inputs = [{ job = 'list' }, 'extra'] | shell = 'cat l extra > m' | outputs = ['m']";
+    let show = "name = 'show' | array = { f = { lines = 'm', from = 'more' } } | shell = 'grep -c . {f}'";
+    let env = project("", &[MAKE, list, more, show]);
+    sh(&env, "seq 3 > in; echo rows > rows; touch extra");
+    run(&env, "");
+    env.write("extra", "tmp/t\n");
+    assert_eq!(printed(&env, "--reuse"), "1,3,make");
 }
 
 #[test]

@@ -54,17 +54,19 @@ pub(super) fn absent_inputs(task: TaskId, tasks: &dyn JobTasks, versions: &Share
     if !versions.lock().has_absent_outputs() {
         return BTreeSet::new();
     }
-    let (files, named_paths) = (tasks.files(task.index).unwrap_or_default(), tasks.named_paths(task.index).local);
+    let (files, named_paths) = (tasks.files(task.index).unwrap_or_default(), tasks.named_paths(task.index));
     versions.lock().producers_of_absent_inputs(task, &files, &named_paths)
 }
 
 /// Like [`absent_inputs`], for all tasks of a job whose rows are unknown.
 pub(super) fn absent_inputs_of_job(batch: &Batch, job: JobId, versions: &SharedVersionIndex) -> BTreeSet<TaskId> {
-    let (name, versions) = (&batch.jobs[job.0 as usize].name, versions.lock());
-    let is_consumed = |producer: &&JobId| {
-        batch.jobs[producer.0 as usize].temporary_for.as_ref().is_some_and(|consumers| consumers.contains(name))
+    let (reader, versions) = (&batch.jobs[job.0 as usize], versions.lock());
+    let may_be_read = |producer: &&JobId| {
+        let Some(consumers) = &batch.jobs[producer.0 as usize].temporary_for else { return false };
+        // Without declared files, the rows determine which files a command names.
+        consumers.contains(&reader.name) || !reader.has_files()
     };
-    let producers = versions.order.ancestors(job).keys().filter(is_consumed);
+    let producers = versions.order.ancestors(job).keys().filter(may_be_read);
     producers.flat_map(|producer| versions.tasks_with_absent_outputs(*producer)).collect()
 }
 

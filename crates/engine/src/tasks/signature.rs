@@ -174,7 +174,7 @@ impl Signer {
             Some(variable) => Some(variable.value.expand_text(&values, number)),
             None => self.local_value(name),
         };
-        let mut paths = NamedPaths::default();
+        let mut paths = NamedPaths { runs_in_project: self.workdir == WorkdirKind::Project, ..NamedPaths::default() };
         for (texts, dir) in [(texts, workdir), (job.setup.clone().map(as_command).unwrap_or_default(), local_dir)] {
             let texts: Vec<Vec<u8>> = texts.iter().map(|text| substitute_variables(text, &variable)).collect();
             if job.sync.is_none() && dir.is_none() && !texts.iter().any(|text| text.contains(&b'/')) {

@@ -31,6 +31,8 @@ pub struct NamedPaths {
     pub local: BTreeSet<Vec<u8>>,
     /// The paths that refer to the task's copy of the project.
     pub in_copy: BTreeSet<Vec<u8>>,
+    /// Whether the task runs in the project directory, where it can also read files that it does not name.
+    pub runs_in_project: bool,
 }
 
 /// The named files of a task at one time, by path.

@@ -8,24 +8,32 @@ use titan_proto::id::TaskId;
 use titan_spec::paths::path_to_bytes;
 
 use super::TaskFiles;
+use super::named::NamedPaths;
 use super::version_index::{OutputVersion, VersionIndex};
 use super::view::{InputView, find_newest_versions, matches_like_shell};
 
 impl VersionIndex {
     /// Returns the predecessors that must run again before `task` can, because their temporary outputs are absent.
-    ///
-    /// `named_paths` are the globs for the files that the task reads in the project directory.
     pub fn producers_of_absent_inputs(
         &self,
         task: TaskId,
         files: &TaskFiles,
-        named_paths: &BTreeSet<Vec<u8>>,
+        named_paths: &NamedPaths,
     ) -> BTreeSet<TaskId> {
         let view = InputView::for_task(task, files, self);
         let split_file = files.chunk.as_ref().map(|chunk| escape_glob(path_to_bytes(&chunk.path)));
-        let read_in_place = named_paths.iter().chain(&split_file).flat_map(|glob| self.temporary_files(task, glob));
+        let globs = named_paths.local.iter().chain(&split_file);
+        let read_in_place = globs.flat_map(|glob| self.temporary_files(task, glob));
         let versions = view.inherited_versions().chain(read_in_place).map(|(_, version)| version);
-        versions.filter(|version| version.is_absent_file()).map(|version| version.task).collect()
+        let mut producers: BTreeSet<TaskId> =
+            versions.filter(|version| version.is_absent_file()).map(|version| version.task).collect();
+        // Such a task declares no files, so its dependencies are all that says what its programs read.
+        if named_paths.runs_in_project {
+            for (dependency_index, _) in self.order.upstream_jobs(task.job) {
+                producers.extend(self.tasks_with_absent_outputs_in(&self.order.partners(task, dependency_index).1));
+            }
+        }
+        producers
     }
 
     /// Returns the hash of the file at `path`, if `task` gets it as a temporary output.

@@ -286,6 +286,10 @@ impl VersionIndex {
         outputs.map(|(task, _)| *task).take_while(move |task| task.job == job)
     }
 
+    pub(super) fn tasks_with_absent_outputs_in(&self, tasks: &TaskSet) -> impl Iterator<Item = TaskId> {
+        tasks.intersect(|first| Some(self.absent_outputs.range((first, PathKey::default())..).next()?.0))
+    }
+
     /// Returns `true` if downstream tasks may receive the output files of `job`.
     pub fn has_file_consumers(&self, job: JobId) -> bool {
         self.order.has_file_consumers(job)

@@ -163,7 +163,7 @@ impl Selector<'_> {
         };
         let rows = if let Some((producer, _)) = runs.iter().find(is_absent) {
             // The last run of a job that does not run again has its rows.
-            let last_run = (self.last_runs)(job).filter(|_| !self.selected.contains_key(&id));
+            let last_run = if self.selected.contains_key(&id) { None } else { (self.last_runs)(job) };
             last_run.ok_or_else(|| self.absence_error(selected_job, *producer))?.outputs_by_row.into_keys().collect()
         } else {
             let tree_of = |producer| -> Box<dyn FileTree> {
@@ -241,11 +241,14 @@ impl Selector<'_> {
         for producer in self.order.ancestors(id).keys().filter(|producer| !self.is_whole(**producer)) {
             let job = &self.entry(*producer).job;
             let Some(consumers) = &job.temporary_for else { continue };
-            let is_available = match (self.last_runs)(job) {
-                Some(run) => run.absent_paths.is_empty() || !reads_any(self.entry(id), &run.absent_paths),
-                None => !consumers.contains(&consumer.name),
+            let may_read_all =
+                !consumer.has_files() && self.order.upstream_jobs(id).any(|(_, upstream)| upstream == *producer);
+            let misses_files = match (self.last_runs)(job) {
+                Some(run) if run.absent_paths.is_empty() => false,
+                Some(run) => may_read_all || reads_any(self.entry(id), &run.absent_paths),
+                None => consumers.contains(&consumer.name),
             };
-            if !is_available {
+            if misses_files {
                 return Err(self.absence_error(id, *producer));
             }
         }
