@@ -163,8 +163,11 @@ impl BatchReader {
     /// Opens the stdout and stderr of the attempt that made a reused result, if its batch still has any.
     pub fn open_original_output(&self, origin: &ResultOrigin) -> Option<StoredResult> {
         let batch = BatchStore::new(parent_dir(&self.stored.path)).resolve(&origin.batch.id).ok()?;
-        let attempt = origin.attempt.filter(|_| batch.key() == origin.batch)?;
-        retained_output::open(&batch.path, Some(attempt), Some(origin.task))
+        // A newer batch may have the same ID.
+        if batch.key() != origin.batch {
+            return None;
+        }
+        retained_output::open(&batch.path, Some(origin.attempt?), Some(origin.task))
     }
 
     pub fn report_source(&self) -> ReportSource<'_> {

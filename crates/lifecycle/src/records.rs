@@ -71,7 +71,10 @@ pub fn remove_all(store: &BatchStore, is_dry_run: bool) -> io::Result<Vec<Record
     }
     let _lock = store.records_dir().exists().then(|| RecordStore::lock(store)).transpose()?;
     let files = store::list(store);
-    files.iter().try_for_each(|file| std::fs::remove_file(&file.path)).map(|()| files)
+    for file in &files {
+        std::fs::remove_file(&file.path)?;
+    }
+    Ok(files)
 }
 
 impl BatchHandle {

@@ -74,6 +74,20 @@ pub struct TaskOutcome {
 }
 
 impl TaskOutcome {
+    /// Returns the outcome of a task that has finished without an attempt.
+    pub fn without_attempt(task: TaskId, state: TaskLifecycle) -> Self {
+        Self {
+            task,
+            state,
+            attempt: None,
+            attempt_count: 0,
+            host: None,
+            has_result: false,
+            process: None,
+            reason: None,
+        }
+    }
+
     /// Returns true if this outcome needs its own journal record.
     ///
     /// Tasks that never started and are CANCELLED only because the batch stops need none. The journaled end of the
@@ -109,16 +123,7 @@ impl UnstartedTasks {
     }
 
     fn outcome(task: TaskId) -> TaskOutcome {
-        TaskOutcome {
-            task,
-            state: TaskLifecycle::Cancelled,
-            attempt: None,
-            attempt_count: 0,
-            host: None,
-            has_result: false,
-            process: None,
-            reason: None,
-        }
+        TaskOutcome::without_attempt(task, TaskLifecycle::Cancelled)
     }
 }
 

@@ -47,6 +47,7 @@ pub(crate) struct TaskStaging {
     reads: ReadQueue,
     /// Attempts that have not been sent to their workers yet.
     pending: BTreeMap<AttemptId, WorkerId>,
+    /// Holds one item per attempt, so the manager's limit on the attempts of each worker bounds it.
     staged_rx: mpsc::UnboundedReceiver<StagedAttempt>,
     staged_tx: mpsc::UnboundedSender<StagedAttempt>,
     /// For each worker, a channel that closes once its latest ordered attempt is staged. An attempt is *ordered* if it

@@ -114,7 +114,7 @@ impl PreparedBatch<'_> {
                 Prediction::WillRun(reason) => Some((row, reason)),
                 _ => None,
             });
-            let first_rerun = reruns.next().filter(|_| prepared.spec.service.is_none());
+            let first_rerun = if prepared.spec.service.is_some() { None } else { reruns.next() };
             if is_new_file || first_rerun.is_some() {
                 self.reuse.mark_explained(id);
             }

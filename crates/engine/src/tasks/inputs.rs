@@ -161,11 +161,10 @@ impl<'a> InputCollector<'a> {
                 self.inputs.output_directories.insert(path);
             }
         }
-        let split_file_path = task_files
-            .chunk
-            .as_ref()
-            .filter(|_| job.stdin != StdinSpec::PipeChunk)
-            .map(|chunk| self.root.join(&chunk.path));
+        let split_file_path = match &task_files.chunk {
+            Some(chunk) if job.stdin != StdinSpec::PipeChunk => Some(self.root.join(&chunk.path)),
+            _ => None,
+        };
         let expand_input = |input| listing::resolve_inputs(self.root, std::slice::from_ref(input)).unwrap_or_default();
         for path in split_file_path.into_iter().chain(task_files.inputs.iter().flat_map(expand_input)) {
             let target_set = if path.exists() { &mut self.inputs.files } else { &mut self.inputs.missing };

@@ -129,16 +129,9 @@ pub fn skip_finished_tasks(
 }
 
 fn skipped_record(task: TaskId, has_succeeded: bool) -> ManagerRecord {
-    let outcome = TaskOutcome {
-        task,
-        state: if has_succeeded { TaskLifecycle::Completed } else { TaskLifecycle::Failed },
-        attempt: None,
-        attempt_count: 0,
-        host: None,
-        has_result: false,
-        process: None,
-        reason: (!has_succeeded).then(|| FailureReason::decode("skipped: the job log lists it as failed")),
-    };
+    let state = if has_succeeded { TaskLifecycle::Completed } else { TaskLifecycle::Failed };
+    let reason = (!has_succeeded).then(|| FailureReason::decode("skipped: the job log lists it as failed"));
+    let outcome = TaskOutcome { reason, ..TaskOutcome::without_attempt(task, state) };
     ManagerRecord::TaskFinished { outcome, summary: None }
 }
 

@@ -153,11 +153,11 @@ impl ResultIndex {
         Err(reason.unwrap_or(RerunReason::NoResult))
     }
 
-    /// Omits what the current batch has recorded before it was resumed.
     pub(super) fn is_temporary(&self, job: JobId) -> bool {
         self.jobs[job.0 as usize].is_temporary
     }
 
+    /// Omits what the current batch has recorded before it was resumed.
     fn ids_with_key(&self, job: usize, key: u64) -> impl Iterator<Item = ResultId> {
         let indexes = self.record.jobs[&self.job_names[job]].indexes_with_key(key);
         indexes.map(move |index| (job, index)).filter(|id| self.task(*id).run != self.own_batch)

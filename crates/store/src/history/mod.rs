@@ -129,7 +129,9 @@ impl BatchHistory {
                 self.files.fingerprints.insert(task, (fingerprint, ran_at_ms));
             }
             JournalEntry::TaskSigned { task, signature } => self.files.set_signature(task, signature),
-            JournalEntry::TaskReused { task, origin } => drop(self.files.origins.insert(task, origin)),
+            JournalEntry::TaskReused { task, origin } => {
+                self.files.origins.insert(task, origin);
+            }
             // A resumed batch may repeat the check, but no longer knows what the task has seen.
             JournalEntry::NamedFilesChecked { task, check } => {
                 self.files.named_files.entry(task).or_insert(check);

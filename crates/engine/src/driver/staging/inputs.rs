@@ -137,7 +137,9 @@ impl StagingContext {
             self.add_chunk(task, chunk, purpose, &mut own)?;
         }
         let mut named_files = Arc::default();
-        if let Some(watch) = self.named_files.as_ref().filter(|_| !named_paths.local.is_empty()) {
+        if let Some(watch) = &self.named_files
+            && !named_paths.local.is_empty()
+        {
             named_files = Arc::new(watch.observe(task, &named_paths.local, &self.committed_outputs));
             if let Purpose::Attempt(_) = purpose {
                 watch.on_task_started(task, Arc::clone(&named_files));

@@ -88,16 +88,7 @@ impl PreparedBatch<'_> {
             outcome.notes.extend(input_notes(caveats));
             entries.extend(committer.publish(task, &outcome));
         }
-        let outcome = TaskOutcome {
-            task,
-            state: TaskLifecycle::Completed,
-            attempt: None,
-            attempt_count: 0,
-            host: None,
-            has_result: false,
-            process: None,
-            reason: None,
-        };
+        let outcome = TaskOutcome::without_attempt(task, TaskLifecycle::Completed);
         let record = ManagerRecord::TaskFinished { outcome, summary: None };
         entries.push(JournalEntry::Manager { record, at_ms: now_ms() });
         self.append(entries);

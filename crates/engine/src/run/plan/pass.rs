@@ -248,8 +248,9 @@ impl Pass {
         let consumer = self.needed.consumer_of(task);
         let may_be_absent = planned.may_have_absent_outputs;
         let found = self.reuse.find(task, &signature, versions, &self.context.hasher, may_be_absent);
-        let undecided_job = partner_among(&self.pending.all, &signature.producers)
-            .filter(|_| partner_among(&self.pending.running, &signature.producers).is_none());
+        let follows_running_task = partner_among(&self.pending.running, &signature.producers).is_some();
+        let undecided_job =
+            if follows_running_task { None } else { partner_among(&self.pending.all, &signature.producers) };
         match (found, undecided_job, consumer) {
             (Ok(_) | Err(RerunReason::Predecessor(_)), Some(predecessor), _) => Err(Prediction::DependsOn(predecessor)),
             (Ok(reuse), None, Some(consumer)) if reuse.result.has_absent_files() => {

@@ -179,7 +179,7 @@ impl Record {
             if *content == CommittedContent::Directory {
                 self.written_dirs.insert(path.clone());
             }
-            let Some(blob) = content.blob().filter(|_| !content.is_unchanged()) else { continue };
+            let (Some(blob), false) = (content.blob(), content.is_unchanged()) else { continue };
             let recorded_at_ms = batch.time_of(task);
             if !run.shared_inputs.is_empty() {
                 run.outputs.entry(path.clone()).or_default().push(short_hash(blob));
