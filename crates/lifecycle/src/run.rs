@@ -227,7 +227,7 @@ struct RunFinalizer<'a> {
 
 impl RunFinalizer<'_> {
     async fn finalize(
-        self,
+        mut self,
         mut run_report: RunReport,
         presenter: &dyn Presenter,
     ) -> Result<FinishedRun, LifecycleError> {
@@ -239,7 +239,8 @@ impl RunFinalizer<'_> {
             return Ok(FinishedRun { outcome, run_report });
         }
         let output_report = std::mem::take(&mut run_report.output_report);
-        let reused_counts = self.reuse_cache.reused_counts();
+        // Dropping the cache frees its copy of the record, before the results are added to another one.
+        let reused_counts = std::mem::take(&mut self.reuse_cache).reused_counts();
         let file_summary = FileSummary::after_run(
             self.directory,
             self.batch,

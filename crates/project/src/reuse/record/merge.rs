@@ -1,4 +1,6 @@
 //! Adds what a batch has done to a record.
+//!
+//! Most lists of a task have one item, for which a `Vec` would reserve four. This module therefore reserves exactly.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -99,6 +101,7 @@ impl<'a> BatchResults<'a> {
                     }
                 }
             }
+            files.reserve_exact(member.committed_files().len());
             files.extend(files_with_attributes(member).map(|(file, attributes)| (file.clone(), attributes)));
         }
         // The download of a detached batch gets the list of temporary outputs separately.
@@ -156,10 +159,12 @@ impl Record {
         }
         for job_tasks in tasks.chunk_by(|a, b| a.task.job == b.task.job) {
             let id = job_tasks[0].task.job;
-            let groups = job_tasks.chunks(batch.group_size(id) as usize);
-            let new_tasks = groups.flat_map(|group| group.iter().filter_map(|task| batch.describe(task, group)));
+            let mut new_tasks = Vec::with_capacity(job_tasks.len());
+            for group in job_tasks.chunks(batch.group_size(id) as usize) {
+                new_tasks.extend(group.iter().filter_map(|task| batch.describe(task, group)));
+            }
             let job = self.jobs.entry(job_tasks[0].job_name().to_owned()).or_default();
-            job.merge_tasks(new_tasks.collect());
+            job.merge_tasks(new_tasks);
             job.merge_last_run(batch, job_tasks);
             if let Some(rows) = rows_from_temporary_outputs(batch.history, id, &tasks) {
                 job.rows = Some(rows);
@@ -196,7 +201,10 @@ impl Record {
             let is_same = |version: &&mut WrittenVersion| (version.blob, version.attributes) == (blob, attributes);
             match file.versions.iter_mut().take(MAX_VERSIONS).find(is_same) {
                 Some(version) => version.recorded_at_ms = version.recorded_at_ms.max(recorded_at_ms),
-                None => file.versions.push(WrittenVersion { blob, attributes, recorded_at_ms }),
+                None => {
+                    file.versions.reserve_exact(1);
+                    file.versions.push(WrittenVersion { blob, attributes, recorded_at_ms });
+                }
             }
         }
     }
@@ -238,6 +246,7 @@ impl RecordedJob {
             let row = task.values().into_iter().map(Into::into).collect();
             match outputs.entry(row).or_insert_with(|| Some(Vec::new())) {
                 Some(files) if task.state == TaskLifecycle::Completed => {
+                    files.reserve_exact(task.committed_files().len());
                     files.extend_from_slice(task.committed_files());
                 }
                 files => *files = None,
