@@ -55,6 +55,22 @@ fn every_kind_of_consumer_gets_the_files_and_none_remains() {
 }
 
 #[test]
+fn consumer_gets_the_matches_of_a_glob_through_their_directory() {
+    let make = "name = 'make' | inputs = ['in'] | shell = 'cp in tmp/t' | outputs = ['tmp/*'] | temporary = true";
+    for mode in ALL_MODES {
+        for key in ["inputs", "shared_inputs"] {
+            let consumer = format!("name = 'use' | after = ['make'] | {key} = ['tmp'] | shell = 'cat tmp/t'");
+            let env = with_host(project("", &[make, &consumer]));
+            for input in ["1", "2"] {
+                env.write("in", input);
+                assert_eq!(printed(&env, &format!("{mode} --reuse")), input, "{mode} {key}");
+                assert!(!env.path("tmp/t").exists(), "{mode} {key}");
+            }
+        }
+    }
+}
+
+#[test]
 fn producer_runs_again_only_for_a_consumer_that_runs() {
     for mode in ALL_MODES {
         let env = pair();

@@ -115,6 +115,7 @@ impl OutputIndex {
             if is_glob {
                 // Index the pattern only if its matches are downloaded directly into the base directory.
                 if output.local_dir.as_os_str().is_empty() {
+                    self.add_dir_writer(output.pattern.literal_prefix(), job_index);
                     self.glob_outputs.push((output.pattern, job_index));
                 } else {
                     self.is_complete = false;
@@ -122,9 +123,7 @@ impl OutputIndex {
                 continue;
             }
             let path = output.local_path(&output.pattern.text).into_os_string().into_vec();
-            for prefix_len in path.iter().enumerate().filter(|(_, byte)| **byte == b'/').map(|(offset, _)| offset) {
-                self.dir_writers.entry(path[..prefix_len].to_vec()).or_default().insert(job_index);
-            }
+            self.add_dir_writer(&path, job_index);
             match self.first_writers.entry(path) {
                 hash_map::Entry::Vacant(vacant) => drop(vacant.insert((job_index, task_index))),
                 hash_map::Entry::Occupied(existing) => {
@@ -164,6 +163,13 @@ impl OutputIndex {
             }
         }
         None
+    }
+
+    /// Indexes a job as a writer of each directory that is followed by a slash in `path`.
+    fn add_dir_writer(&mut self, path: &[u8], job_index: usize) {
+        for prefix_len in path.iter().enumerate().filter(|(_, byte)| **byte == b'/').map(|(offset, _)| offset) {
+            self.dir_writers.entry(path[..prefix_len].to_vec()).or_default().insert(job_index);
+        }
     }
 
     /// Reports an inlined file that a dependency of the job writes, because the job would get the old contents.
