@@ -110,14 +110,17 @@ fn is_bare_star(word: &[u8]) -> bool {
 
 /// Blanks each `*` of a shell script that is in `((` and `))`, or is the default pattern of `case`.
 fn remove_star_operators(mut script: Vec<u8>) -> Vec<u8> {
-    // The number of open parentheses, from the start of an arithmetic expression.
-    let mut open_count = 0_u32;
+    // For each open parenthesis, whether it is in arithmetic. `$(` starts a command even there.
+    let mut open: Vec<bool> = Vec::new();
     for index in 0..script.len() {
+        let is_arithmetic = open.last() == Some(&true);
         match script[index..] {
-            [b'(', b'(', ..] => open_count += 1,
-            [b'(', ..] if open_count > 0 => open_count += 1,
-            [b')', ..] => open_count = open_count.saturating_sub(1),
-            [b'*', ..] if open_count > 0 => script[index] = b' ',
+            [b'(', b'(', ..] => open.push(true),
+            [b'(', ..] => open.push(is_arithmetic && !script[..index].ends_with(b"$")),
+            [b')', ..] => {
+                open.pop();
+            }
+            [b'*', ..] if is_arithmetic => script[index] = b' ',
             [b'*', b')', ..] => {
                 let before = script[..index].trim_ascii_end();
                 if before.ends_with(b";;") || before.ends_with(b" in") {
@@ -188,6 +191,7 @@ mod tests {
             ("sh", "(cd data; ls); cat *", &["*", "data/*"]),
             ("sh", "timeout 9 sh -c 'cat *'", &["*"]),
             ("sh", "echo $(( $(date +%s) * 2 )); ((a = b * c)); expr 2 \\* 3; awk '{ print $1 * 2 }'", &[]),
+            ("sh", "echo $(( $(cat * | wc -l) * 2 ))", &["*"]),
             ("sh", "case $1 in a) ;; *) ;; esac", &[]),
             ("python3", "print(2 * 3)", &[]),
         ] {
