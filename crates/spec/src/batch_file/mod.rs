@@ -19,6 +19,7 @@
 //! - [`dependency_graph`]: transitive dependency queries.
 //! - [`requests`]: detects resource requests that no host can satisfy.
 //! - [`temporary`]: finds the jobs that read temporary outputs.
+//! - [`symlinks`]: finds outputs that are read through symlinks. [`path_shape`]: compares paths with placeholders.
 //! - [`select`]: selects some jobs or tasks. [`last_run`]: the outputs that they get from the other jobs.
 
 mod array;
@@ -30,12 +31,14 @@ mod joins;
 pub mod last_run;
 mod names;
 mod output_index;
+mod path_shape;
 mod requests;
 mod run;
 pub mod select;
 mod service;
 mod settings;
 mod split;
+mod symlinks;
 mod template;
 mod temporary;
 mod validate;
@@ -283,7 +286,9 @@ pub fn parse(path: &Path, file_name: &str, text: &str, context: &BatchFileContex
     // other, so the cross-job checks are then skipped.
     let entries =
         entries.map_or_else(Vec::new, |entries| validate::validate_and_sort(entries, anchor, context, &mut errors));
-    BatchFile { name, base_dir, entries, warnings: Vec::new(), file_name: file_name.to_owned(), text: text.to_owned() }
+    let is_checkable = errors.count() == 0 && context.legacy_file.is_none();
+    let warnings = if is_checkable { symlinks::check(&entries, &base_dir, &mut errors) } else { Vec::new() };
+    BatchFile { name, base_dir, entries, warnings, file_name: file_name.to_owned(), text: text.to_owned() }
         .into_result(errors)
 }
 

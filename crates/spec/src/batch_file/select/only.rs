@@ -18,7 +18,7 @@ use super::{LastRuns, SelectError, find_job, with_dependencies};
 use crate::batch::job::expand_command;
 use crate::batch::{InputSpec, Job, JobValues, TaskArray};
 use crate::batch_file::last_run::LastRun;
-use crate::batch_file::temporary::input_templates;
+use crate::batch_file::path_shape::input_templates;
 use crate::batch_file::validate::reorder;
 use crate::batch_file::{BatchFile, JobEntry};
 use crate::glob::{FileTree, LocalFiles};

@@ -1,0 +1,100 @@
+//! Compares the paths of jobs before their placeholders and wildcards are expanded.
+
+use titan_config::templates::{Placeholder, Template};
+
+use crate::batch::{InputSpec, Job};
+
+/// Stands for a placeholder in a [`PathShape`]. No path contains it.
+const UNKNOWN_TEXT: u8 = 0;
+
+/// Returns the local paths of a job's own inputs, and of its stdin.
+pub(super) fn input_templates(job: &Job) -> impl Iterator<Item = &Template> {
+    let paths = job.inputs.iter().filter_map(|input| match input {
+        InputSpec::Path(path) | InputSpec::Mapped { from: path, .. } => Some(path),
+        InputSpec::JobOutputs(_) | InputSpec::PartnerOutputs { .. } | InputSpec::PathsByKey { .. } => None,
+    });
+    paths.chain(job.stdin.file())
+}
+
+/// Expands the constants of a template, and replaces its other placeholders with [`UNKNOWN_TEXT`].
+pub(super) fn text_with_unknowns(template: &Template) -> Vec<u8> {
+    let is_constant = |index| matches!(template.placeholders().nth(index), Some(Placeholder::Constant(_)));
+    let replace = |index, values: &[Vec<u8>]| if is_constant(index) { values.concat() } else { vec![UNKNOWN_TEXT] };
+    template.expand_with(&[], 1, replace).text
+}
+
+/// What is known about a path that may have placeholders and wildcards.
+pub(super) struct PathShape {
+    /// The text before the first placeholder or wildcard. Without any, the whole path and a slash.
+    prefix: Vec<u8>,
+    /// The text after the last one.
+    suffix: Vec<u8>,
+    component_count: usize,
+    is_literal: bool,
+}
+
+impl PathShape {
+    pub(super) fn of_template(template: &Template) -> Self {
+        Self::new(&text_with_unknowns(template))
+    }
+
+    pub(super) fn new(path: &[u8]) -> Self {
+        let names: Vec<&[u8]> = path.split(|byte| *byte == b'/').filter(|name| !matches!(*name, b"" | b".")).collect();
+        let text = names.join(&b'/');
+        let is_unknown = |byte: &u8| *byte == UNKNOWN_TEXT || b"*?[]{}\\".contains(byte);
+        let prefix = match text.iter().position(is_unknown) {
+            Some(first) => text[..first].to_vec(),
+            None if text.is_empty() => Vec::new(),
+            None => [&text[..], b"/"].concat(),
+        };
+        let suffix = text.rsplit(is_unknown).next().unwrap_or_default().to_vec();
+        Self { prefix, suffix, component_count: names.len(), is_literal: !text.iter().any(is_unknown) }
+    }
+
+    pub(super) fn has_known_start(&self) -> bool {
+        !self.prefix.is_empty()
+    }
+
+    /// Returns `true` if the two could be the same path, or one could be a directory around the other.
+    pub(super) fn may_overlap(&self, other: &Self) -> bool {
+        self.starts_like(other) && (self.ends_like(other) || self.component_count != other.component_count)
+    }
+
+    /// Like [`Self::may_overlap`], but assumes that a pattern such as `*.bam` matches no directory.
+    pub(super) fn likely_overlaps(&self, other: &Self) -> bool {
+        let contains = |dir: &Self, path: &Self| dir.is_literal && path.prefix.starts_with(&dir.prefix);
+        (self.starts_like(other) && self.ends_like(other)) || contains(self, other) || contains(other, self)
+    }
+
+    fn starts_like(&self, other: &Self) -> bool {
+        self.prefix.starts_with(&other.prefix) || other.prefix.starts_with(&self.prefix)
+    }
+
+    fn ends_like(&self, other: &Self) -> bool {
+        self.suffix.ends_with(&other.suffix) || other.suffix.ends_with(&self.suffix)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn paths_overlap_if_some_values_make_them_equal_or_nested() {
+        for (output, input, expected) in [
+            ("a", "./a", true),
+            ("a", "ab", false),
+            ("work/\0.bam", "work/*.bam", true),
+            ("work/\0.bam", "work/\0.bai", false),
+            ("work/\0.bam", "work/x.bam", true),
+            ("work/\0.bam", "work", true),
+            ("work/\0.bam", ".", true),
+            ("work/\0.bam", "\0", true),
+            ("work", "work/\0.bam", true),
+            ("work/\0.bam", "raw/\0.bam", false),
+        ] {
+            let (output_shape, input_shape) = (PathShape::new(output.as_bytes()), PathShape::new(input.as_bytes()));
+            assert_eq!(output_shape.may_overlap(&input_shape), expected, "{output:?} and {input:?}");
+        }
+    }
+}

@@ -1,0 +1,89 @@
+//! Finds the inputs that reach the outputs of a dependency only through a symlink.
+//!
+//! Titan matches inputs with outputs by their paths. Such an input is therefore read from the project, which lacks the
+//! new outputs if they are temporary or the batch is detached.
+
+use std::path::{Path, PathBuf};
+
+use titan_config::toml_file::ErrorCollector;
+use titan_fs::{normalize, parent_dir};
+
+use super::JobEntry;
+use super::path_shape::{PathShape, input_templates, text_with_unknowns};
+use super::temporary::find_successors;
+use super::validate::find_dependents;
+use crate::paths::{path_from_bytes, path_to_bytes, printable_path};
+
+/// Maximum number of symlinks that are followed in one path.
+const MAX_SYMLINKS: usize = 40;
+
+/// The absolute path of an input or an output.
+struct ResolvedPath {
+    as_written: PathShape,
+    resolved: PathShape,
+    /// The first symlink in the path.
+    symlink: Option<PathBuf>,
+}
+
+/// Reports an error for a temporary dependency, and returns a warning for any other. `entries` must be in topological
+/// order.
+pub(super) fn check(entries: &[JobEntry], base_dir: &Path, errors: &mut ErrorCollector) -> Vec<String> {
+    let base_dir = base_dir.canonicalize().unwrap_or_else(|_| base_dir.to_owned());
+    let (mut inputs, mut outputs) = (Vec::new(), Vec::new());
+    for (index, JobEntry { job, .. }) in entries.iter().enumerate() {
+        let shared = job.shared_inputs.iter().map(|input| input.local_path.clone());
+        for text in input_templates(job).map(text_with_unknowns).chain(shared) {
+            inputs.push((index, ResolvedPath::new(&base_dir, &text, /* follows_last */ true)));
+        }
+        // An output that starts with a placeholder would overlap with every path in the project.
+        for text in job.outputs.iter().map(text_with_unknowns).filter(|text| PathShape::new(text).has_known_start()) {
+            outputs.push((index, ResolvedPath::new(&base_dir, &text, /* follows_last */ false)));
+        }
+    }
+    let mut warnings = Vec::new();
+    if inputs.iter().chain(&outputs).all(|(_, path)| path.symlink.is_none()) {
+        return warnings;
+    }
+    inputs.retain(|(_, input)| !outputs.iter().any(|(_, output)| output.as_written.may_overlap(&input.as_written)));
+    let dependents = find_dependents(entries);
+    for (reader, input) in &inputs {
+        for (producer, output) in outputs.iter().filter(|(_, output)| output.resolved.likely_overlaps(&input.resolved))
+        {
+            let Some(symlink) = input.symlink.as_ref().or(output.symlink.as_ref()) else { continue };
+            if !find_successors(*producer, &dependents).contains(reader) {
+                continue;
+            }
+            let (JobEntry { job: producer, spans, .. }, reader) = (&entries[*producer], &entries[*reader].job.name);
+            let symlink = printable_path(path_to_bytes(symlink.strip_prefix(&base_dir).unwrap_or(symlink)));
+            let cause = format!("'{reader}' reads the outputs of '{}' through the symlink {symlink}", producer.name);
+            let hint = "use the same path in both jobs";
+            if producer.temporary_for.is_some() {
+                errors.add(spans.value_span("temporary"), format!("{cause}, so they cannot be temporary"), hint);
+            } else {
+                warnings.push(format!("{cause}, so it would not get the new ones with --detach\n  hint: {hint}"));
+            }
+        }
+    }
+    warnings.dedup();
+    warnings
+}
+
+impl ResolvedPath {
+    /// Follows dangling symlinks too, because their targets may not have been written yet. The last component of an
+    /// output is not followed, because the job may have created that symlink.
+    fn new(base_dir: &Path, text: &[u8], follows_last: bool) -> Self {
+        let as_written = normalize(&base_dir.join(path_from_bytes(text)));
+        let (mut path, mut symlink) = (as_written.clone(), None);
+        for _ in 0..MAX_SYMLINKS {
+            let mut candidates = path.ancestors().skip(usize::from(!follows_last));
+            let Some((link, target)) = candidates.find_map(|link| Some((link, link.read_link().ok()?))) else {
+                break;
+            };
+            symlink.get_or_insert_with(|| link.to_owned());
+            let rest = path.strip_prefix(link).expect("an ancestor is a prefix");
+            path = normalize(&parent_dir(link).join(target).join(rest));
+        }
+        let shape = |path: &Path| PathShape::new(path_to_bytes(path));
+        Self { as_written: shape(&as_written), resolved: shape(&path), symlink }
+    }
+}
