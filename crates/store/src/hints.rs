@@ -47,7 +47,16 @@ pub fn format_explanation(batch_dir: &Path, explanation: &Explanation) -> String
 /// Returns the command line that runs a part of a batch file again, on the same hosts and in the same store.
 /// `job_or_task` is `JOB` or `JOB:N`. Returns `None` unless the batch comes from a batch file.
 pub fn rerun_command(batch_dir: &Path, batch: &Batch, job_or_task: &str) -> Option<String> {
-    let command = store_command(parent_dir(batch_dir), "batch") + &rerun_arguments(batch, job_or_task, str::to_owned)?;
+    selection_command(batch_dir, batch, ("--only", job_or_task))
+}
+
+/// Like [`rerun_command`], but also runs what the job needs and what it affects.
+pub fn force_command(batch_dir: &Path, batch: &Batch, job: &str) -> Option<String> {
+    selection_command(batch_dir, batch, ("--force", job))
+}
+
+fn selection_command(batch_dir: &Path, batch: &Batch, selection: (&str, &str)) -> Option<String> {
+    let command = store_command(parent_dir(batch_dir), "batch") + &rerun_arguments(batch, selection, str::to_owned)?;
     Some(in_working_dir(batch, &command))
 }
 
@@ -58,16 +67,20 @@ pub fn standalone_rerun_command(batch: &Batch, job_or_task: &str) -> Option<Stri
         Some((name, _)) => format!("--env={name}=…"),
         None => arg.to_owned(),
     };
-    let arguments = rerun_arguments(batch, job_or_task, redact)?;
+    let arguments = rerun_arguments(batch, ("--only", job_or_task), redact)?;
     Some(format!("cd {} && titan batch{arguments}", quote_path_for_message(&batch.working_dir)))
 }
 
-fn rerun_arguments(batch: &Batch, job_or_task: &str, format_argument: fn(&str) -> String) -> Option<String> {
+fn rerun_arguments(
+    batch: &Batch,
+    (option, job_or_task): (&str, &str),
+    format_argument: fn(&str) -> String,
+) -> Option<String> {
     let BatchKind::File(file) = &batch.kind else { return None };
     let arguments: String =
         file.arguments.iter().map(|arg| format!(" {}", quote_for_message(format_argument(arg).as_bytes()))).collect();
     Some(format!(
-        "{}{arguments} --only {} {}",
+        "{}{arguments} {option} {} {}",
         batch.host_request.as_ref().map(StoredHostRequest::format_options).unwrap_or_default(),
         quote_for_message(job_or_task.as_bytes()),
         quote_path_for_message(&file.display_path)

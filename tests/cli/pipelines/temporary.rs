@@ -218,3 +218,97 @@ fn job_needs_outputs_and_a_consumer() {
         try_run(&env, "--check").assert_exit_code(2).assert_stderr_contains(message);
     }
 }
+
+#[test]
+fn source_that_the_job_has_only_modified_is_never_removed() {
+    let consumer = "name = 'use' | inputs = [{ job = 'make' }] | shell = 'true'";
+    for keys in [
+        "inputs = ['d'] | shell = 'cp d/raw d/x; chmod +x d/raw'",
+        "shared_inputs = ['d'] | shell = 'cp d/raw d/x; chmod +x d/raw'",
+        "sync = true | shell = 'cp d/raw d/x; echo more >> d/raw'",
+        "inputs = [{ from = 'd/raw', to = 'g' }] | shell = 'mkdir -p d; cp g d/x; cat g g > d/raw'",
+    ] {
+        let env = project("", &[&format!("name = 'make' | outputs = ['d'] | temporary = true | {keys}"), consumer]);
+        env.write("d/raw", "1\n");
+        for options in ["", "--reuse", "--force use", ""] {
+            run(&env, options);
+            assert_eq!(["d/raw", "d/x"].map(|path| env.path(path).exists()), [true, false], "{keys} {options}");
+        }
+    }
+}
+
+#[test]
+fn kept_output_is_removed_later_although_a_synced_producer_gets_it() {
+    let make = "name = 'make' | sync = true | shell = 'echo 1 > t' | outputs = ['t'] | temporary = true";
+    let env = project("", &[make, "name = 'use' | inputs = [{ job = 'make' }] | shell = 'cat t'"]);
+    for options in ["", "--reuse"] {
+        run(&env, "--until make");
+        assert!(env.path("t").exists());
+        run(&env, options);
+        assert!(!env.path("t").exists(), "{options}");
+    }
+}
+
+#[test]
+fn files_stay_if_a_result_is_a_symlink_to_one() {
+    for mode in ALL_MODES {
+        let link = "name = 'use' | inputs = [{ job = 'make' }] | shell = 'ln -s tmp/t out' | outputs = ['out']";
+        let env = with_host(project("", &[MAKE, link]));
+        env.write("in", "1\n");
+        for _ in 0..2 {
+            run(&env, &format!("{mode} --reuse")).assert_stderr_excludes("through the symlink");
+            assert_eq!(env.read_text("out"), "1\n", "{mode}");
+        }
+    }
+}
+
+#[test]
+fn reading_outputs_through_a_symlink_is_reported() {
+    for (link, input) in [("ln -s tmp l", "l"), ("ln -s tmp l", "l/*"), ("ln -s tmp/t l", "l")] {
+        let direct = "name = 'use' | inputs = [{ job = 'make' }] | shell = 'true'";
+        let linked = format!("name = 'other' | after = ['use'] | inputs = ['{input}'] | shell = 'true'");
+        let env = project("", &[MAKE, direct, &linked]);
+        sh(&env, &format!("mkdir tmp; touch in tmp/t; {link}"));
+        let cause = "'other' reads the outputs of 'make' through the symlink l";
+        try_run(&env, "").assert_exit_code(2).assert_stderr_contains(cause);
+        env.write("b.toml", env.read_text("b.toml").replace("temporary = true", ""));
+        run(&env, "").assert_stderr_contains(cause);
+    }
+}
+
+#[test]
+fn resume_writes_a_missing_file_again() {
+    let env = pair();
+    run(&env, "");
+    env.write("in", "2\n");
+    set_hook(&env, "false");
+    try_run(&env, "--reuse").assert_exit_code(1);
+    set_hook(&env, "true");
+    let resumed = sh(&env, "rm tmp/t; $titan resume --retry-failed");
+    assert_eq!(sorted_lines(&resumed), "make,use");
+    resumed.assert_stderr_contains("running make: the resumed batch needs its outputs again");
+    resumed.assert_stderr_contains("running use: it did not complete last time");
+    assert_eq!(env.read_text("out"), "2\n");
+}
+
+#[test]
+fn hint_for_an_outdated_consumer_works() {
+    let make = "name = 'make' | array = { n = [1, 2] } | inputs = ['ok'] | shell = 'grep {n} ok > m/{n}' | \
+                outputs = ['m/{n}'] | temporary = true | retries = 0";
+    let gather = "name = 'use' | after = [{ job = 'make', when = 'finished' }] | inputs = ['m/*'] | shell = 'cat m/*'";
+    let env = project("", &[make, gather]);
+    env.write("ok", "1\n");
+    try_run(&env, "").assert_exit_code(1);
+    sh(&env, "echo 2 >> ok; $titan resume --retry-failed").assert_stderr_contains("titan batch --force use b.toml");
+    assert_eq!(printed(&env, "--force use"), "1,2");
+}
+
+#[test]
+fn inputs_and_outputs_may_be_linked_into_the_same_directory() {
+    let make = "name = 'make' | array = { n = [1] } | shell = 'echo 1 > work/{n}.t' | outputs = ['work/{n}.t'] | \
+                temporary = true";
+    let env = project("", &[make, "name = 'use' | inputs = [{ job = 'make' }, 'raw/a'] | shell = 'cat work/* raw/a'"]);
+    sh(&env, "mkdir -p ~/data/raw; echo 2 > ~/data/raw/a; ln -s ~/data work; ln -s ~/data/raw raw");
+    assert_eq!(printed(&env, ""), "1,2");
+    assert!(!env.path("work/1.t").exists());
+}

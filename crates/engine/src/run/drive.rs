@@ -55,10 +55,11 @@ impl<'a> PreparedBatch<'a> {
             let committer = self.local_committer();
             let (sink_thread, kernel_outputs) = self.start_delivering_sinks(&committer, reporter)?;
             let (request_sender, requests) = RequestSender::channel();
+            let job_tasks = self.jobs.iter().map(|job| job.tasks.to_job_tasks()).collect();
             let batch_future = self.drive(observer, sink_thread, committer.versions.clone(), requests, shutdown);
             let report = mailbox::serve_during(directory.path(), request_sender, batch_future).await?;
             save_durations(&report, batch, directory);
-            if let Some(outputs) = TemporaryOutputs::at_end(&report, batch, directory, &committer).await {
+            if let Some(outputs) = TemporaryOutputs::at_end(&report, batch, job_tasks, directory, &committer).await {
                 outputs.remove_consumed();
             }
             Ok(commit_and_report_outputs(report, kernel_outputs, &committer, batch, directory))
@@ -127,9 +128,11 @@ impl<'a> PreparedBatch<'a> {
             );
             let mut report = follower.run(initial_events, downloads, shutdown).await;
             save_durations(&report, self.batch, self.directory);
-            if let Some(outputs) = TemporaryOutputs::at_end(&report, self.batch, self.directory, &committer).await {
+            if let Some(outputs) =
+                TemporaryOutputs::at_end(&report, self.batch, job_tasks, self.directory, &committer).await
+            {
                 tokio::select! {
-                    result = outputs.download_needed(&self.skipped_jobs, &job_tasks, fetch_results) => result?,
+                    result = outputs.download_needed(&self.skipped_jobs, fetch_results) => result?,
                     reason = shutdown.next() => report.shutdown_reason = Some(reason),
                 }
                 outputs.remove_consumed();

@@ -7,13 +7,16 @@ use std::sync::Arc;
 use fs_err as fs;
 use titan_config::Error;
 use titan_manager::TaskLifecycle;
-use titan_manager::journal::JournalEntry;
+use titan_manager::journal::{CommittedContent, JournalEntry, OutputNote, OutputNoteKind};
 use titan_project::commit::Committer;
-use titan_project::files::SharedVersionIndex;
+use titan_project::files::{SharedVersionIndex, TaskFiles};
+use titan_project::reuse::record::Record;
 use titan_proto::id::{JobId, TaskId};
 use titan_spec::batch::Batch;
+use titan_spec::paths::path_from_bytes;
 use titan_store::dir::BatchDir;
 use titan_store::history::BatchHistory;
+use titan_store::journal::RecoveryScope;
 use titan_store::spool::{Spool, batch_spool};
 
 use super::PreparedBatch;
@@ -77,10 +80,31 @@ impl PreparedBatch<'_> {
         &self.skipped_jobs
     }
 
+    /// Marks the temporary outputs as absent that the user or a later batch has removed.
+    fn journal_missing_outputs(&mut self) {
+        let versions = self.restore_versions();
+        let mut notes = Vec::new();
+        for job in Consumers::new(self.batch).0.into_keys() {
+            for (path, version) in versions.lock().versions_of_job(job) {
+                let is_missing = matches!(version.content, CommittedContent::File(_))
+                    && version.is_in_project()
+                    && !self.batch.root.join(path_from_bytes(version.committed_path(path))).exists();
+                if is_missing {
+                    notes.push(OutputNote { task: version.task, path: path.to_vec(), kind: OutputNoteKind::Absent });
+                }
+            }
+        }
+        self.append(notes.into_iter().map(JournalEntry::Output).collect());
+    }
+
     /// Reopens the completed tasks whose temporary outputs an unfinished task needs, if the project lacks them.
     pub(super) fn reopen_needed_producers(&mut self) {
         if self.recovered.is_cancel_requested || self.batch.jobs.iter().all(|job| job.temporary_for.is_none()) {
             return;
+        }
+        // The leader of a detached batch has only a part of the project.
+        if self.directory.journal().recovery_scope() == RecoveryScope::SameMachine {
+            self.journal_missing_outputs();
         }
         let (consumers, versions) = (Consumers::new(self.batch), self.restore_versions());
         let mut unfinished_jobs = BTreeSet::new();
@@ -120,6 +144,8 @@ pub(super) struct TemporaryOutputs<'a> {
     /// The jobs whose outputs no task will read again.
     consumed_jobs: BTreeSet<JobId>,
     history: BatchHistory,
+    batch: &'a Batch,
+    job_tasks: Vec<Arc<dyn JobTasks>>,
     directory: &'a BatchDir,
     committer: &'a Committer,
 }
@@ -128,7 +154,8 @@ impl<'a> TemporaryOutputs<'a> {
     /// Returns `None` if there are none, or if the batch was interrupted.
     pub(super) async fn at_end(
         report: &RunReport,
-        batch: &Batch,
+        batch: &'a Batch,
+        job_tasks: Vec<Arc<dyn JobTasks>>,
         directory: &'a BatchDir,
         committer: &'a Committer,
     ) -> Option<Self> {
@@ -147,18 +174,29 @@ impl<'a> TemporaryOutputs<'a> {
         let unfinished = history.tasks().filter(|task| task.state != TaskLifecycle::Completed);
         let unfinished: BTreeSet<JobId> = unfinished.map(|task| task.task.job).collect();
         consumed_jobs.retain(|job| consumers.of(*job).all(|consumer| !unfinished.contains(&consumer)));
-        Some(Self { consumed_jobs, history, directory, committer })
+        // A symlink that stays must not dangle. It points to the outputs of an earlier job.
+        for job in (0..batch.jobs.len() as u32).rev().map(JobId) {
+            if !consumed_jobs.contains(&job) {
+                consumed_jobs = &consumed_jobs - &committer.jobs_linked_from(job);
+            }
+        }
+        Some(Self { consumed_jobs, history, batch, job_tasks, directory, committer })
+    }
+
+    fn files_of(&self, task: TaskId) -> TaskFiles {
+        self.job_tasks[task.job.0 as usize].files(task.index).unwrap_or_default()
     }
 
     pub(super) fn remove_consumed(&self) {
-        self.committer.remove_temporary_outputs(&self.consumed_jobs, &self.history);
+        let record = Record::of_batch(self.batch, self.directory.path());
+        self.committer
+            .remove_temporary_outputs(&self.consumed_jobs, &self.history, &record, &|task| self.files_of(task));
     }
 
     /// Downloads the outputs of those `skipped_jobs` whose consumers have not all completed, so that a retry has them.
     pub(super) async fn download_needed(
         &self,
         skipped_jobs: &BTreeSet<JobId>,
-        job_tasks: &[Arc<dyn JobTasks>],
         fetch_results: ResultFetcher<'_>,
     ) -> Result<(), Error> {
         let jobs = skipped_jobs - &self.consumed_jobs;
@@ -175,7 +213,7 @@ impl<'a> TemporaryOutputs<'a> {
         for task in tasks.map(|task| task.task) {
             // A task that has no result on the hosts had completed before the batch was detached.
             let Some(mut result) = spool.open(task)? else { continue };
-            let files = job_tasks[task.job.0 as usize].files(task.index).unwrap_or_default();
+            let files = self.files_of(task);
             self.committer.versions.lock().withdraw(task);
             let outcome = self.committer.commit_command_result(task, &mut result, &files)?;
             let entries =

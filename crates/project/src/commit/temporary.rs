@@ -1,56 +1,115 @@
 //! Removes temporary outputs from the project, once no task needs them.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::Path;
 
+use titan_fs::{normalize, parent_dir};
 use titan_manager::journal::{CommittedContent, JournalEntry, OutputNote, OutputNoteKind, SignaturePart};
+use titan_proto::files::{BlobId, OutputPattern};
 use titan_proto::id::{JobId, TaskId};
-use titan_spec::paths::path_from_bytes;
-use titan_store::history::BatchHistory;
+use titan_spec::paths::{DeclaredInput, path_from_bytes};
+use titan_store::history::{BatchHistory, TaskView};
 
 use super::Committer;
-use crate::files::VersionLocation;
 use crate::files::contents::content_at;
+use crate::files::output_catalog::project_path;
+use crate::files::{OutputVersion, TaskFiles, VersionLocation};
+use crate::reuse::record::Record;
+use crate::snapshot::SharedInputs;
+
+/// Recognizes the user's files among the outputs: those that a task has received, and has only modified.
+struct SourceFinder<'a> {
+    record: &'a Record,
+    shared_inputs: BTreeMap<BlobId, SharedInputs>,
+}
 
 impl Committer {
+    /// Returns the jobs with an output that a symlink among the outputs of `job` points to.
+    pub fn jobs_linked_from(&self, job: JobId) -> BTreeSet<JobId> {
+        let (root, versions) = (&self.project.root, self.versions.lock());
+        let mut jobs = BTreeSet::new();
+        for (path, _) in versions.versions_of_job(job).filter(|(_, version)| version.content.is_symlink()) {
+            let link = root.join(path_from_bytes(path));
+            let Ok(target) = fs::read_link(&link) else { continue };
+            let target = project_path(root, &normalize(&parent_dir(&link).join(target)));
+            let is_at_or_below = |path: &[u8]| path_from_bytes(path).starts_with(path_from_bytes(&target));
+            for path in versions.paths_with_prefix(&target).filter(|path| is_at_or_below(path)) {
+                jobs.extend(versions.jobs_with_versions_at(path));
+            }
+        }
+        jobs
+    }
+
     /// Removes what the tasks of `jobs` have written, unless it has changed, was a source, or is another job's output.
-    pub fn remove_temporary_outputs(&self, jobs: &BTreeSet<JobId>, history: &BatchHistory) {
+    ///
+    /// `record` has the earlier runs of the batch file.
+    pub fn remove_temporary_outputs(
+        &self,
+        jobs: &BTreeSet<JobId>,
+        history: &BatchHistory,
+        record: &Record,
+        files_of: &dyn Fn(TaskId) -> TaskFiles,
+    ) {
+        let sources = SourceFinder { record, shared_inputs: SharedInputs::read_all(&self.backups.batch_dir) };
         let root = &self.project.root;
         let mut versions = self.versions.lock();
-        let mut outputs: Vec<(Vec<u8>, TaskId, CommittedContent)> = Vec::new();
+        let mut outputs: Vec<(Vec<u8>, OutputVersion)> = Vec::new();
         for (path, version) in jobs.iter().flat_map(|job| versions.versions_of_job(*job)) {
             let is_written = !version.content.is_unchanged() && version.content != CommittedContent::Deleted;
             let is_needed = versions.jobs_with_versions_at(path).any(|job| !jobs.contains(&job));
             if is_written && version.location == VersionLocation::AtOriginalPath && !is_needed {
-                outputs.push((path.to_vec(), version.task, version.content));
+                outputs.push((path.to_vec(), version.clone()));
             }
         }
-        // In descending order, the contents of a directory precede it.
-        outputs.sort_by(|a, b| b.0.cmp(&a.0));
+        // The contents of a directory precede it, and the versions of one path are in the order of their tasks.
+        outputs.sort_by(|a, b| b.0.cmp(&a.0).then(a.1.task.cmp(&b.1.task)));
         for same_path in outputs.chunk_by(|a, b| a.0 == b.0) {
-            let path = &same_path[0].0;
+            let (path, first_version) = &same_path[0];
             let local_path = root.join(path_from_bytes(path));
-            let is_unchanged =
-                content_at(&local_path).is_ok_and(|current| same_path.iter().any(|(.., content)| *content == current));
-            // The first task to write the path may have modified a file of the user's.
-            let first_task = same_path.iter().map(|(_, task, _)| *task).min();
-            let inputs =
-                first_task.and_then(|task| history.task(task).signature()).map(|signature| &signature.parts.parts);
-            let part = SignaturePart::File(path.clone());
-            let was_source =
-                inputs.is_some_and(|inputs| inputs.binary_search_by(|(other, _)| other.cmp(&part)).is_ok());
+            let is_unchanged = content_at(&local_path)
+                .is_ok_and(|current| same_path.iter().any(|(_, version)| version.content == current));
+            let first_task = history.task(first_version.task);
+            let was_source = sources.is_shared_source(path, first_version)
+                || was_own_input(path, first_version, &first_task, &files_of(first_task.task));
             if !is_unchanged || was_source || !remove(&local_path) {
                 continue;
             }
-            for (_, task, _) in same_path {
-                let note = OutputNote { task: *task, path: path.clone(), kind: OutputNoteKind::Absent };
+            for (_, version) in same_path {
+                let note = OutputNote { task: version.task, path: path.clone(), kind: OutputNoteKind::Absent };
                 versions.add_note(&note);
                 self.journal.append([JournalEntry::Output(note)], None);
             }
         }
         self.journal.flush();
     }
+}
+
+impl SourceFinder<'_> {
+    /// A copy of the project also has the temporary outputs that an earlier run has kept. They are no sources.
+    fn is_shared_source(&self, path: &[u8], version: &OutputVersion) -> bool {
+        let sets = self.shared_inputs.values();
+        let mut received = sets.filter_map(|inputs| inputs.get(version.task_path(path))?.content_hash());
+        received.any(|hash| !self.record.has_created(path, hash))
+    }
+}
+
+/// Returns `true` if the file at `path` was among the task's own inputs, or may have been.
+fn was_own_input(path: &[u8], version: &OutputVersion, task: &TaskView<'_>, files: &TaskFiles) -> bool {
+    let covers_path = |input: &&DeclaredInput| {
+        input.local_path == b"."
+            || OutputPattern { text: input.local_path.clone(), is_glob: input.is_glob }.covers(path)
+    };
+    let mut inputs = files.inputs.iter().filter(covers_path);
+    let Some(parts) = task.signature().map(|signature| &signature.parts).filter(|parts| parts.has_all_files) else {
+        return inputs.next().is_some();
+    };
+    let has_received = |task_path: &[u8]| {
+        let part = SignaturePart::File(task_path.to_vec());
+        parts.parts.binary_search_by(|(other, _)| other.cmp(&part)).is_ok()
+    };
+    has_received(version.task_path(path))
+        || inputs.any(|input| input.destination.is_some() || has_received(&path[input.prefix_len.min(path.len())..]))
 }
 
 /// Removes a file, a symlink or an empty directory. Returns `false` if it stays.

@@ -60,7 +60,7 @@ pub struct VersionIndex {
 /// The version of a path that one task wrote.
 #[derive(Debug, Clone)]
 pub struct OutputVersion {
-    pub(crate) task: TaskId,
+    pub task: TaskId,
     /// Number of leading bytes to strip from the local path to get the path in the task directory. For example, it is 6
     /// if the task's `x/y` was committed as `/data/x/y`.
     pub(super) prefix_len: u32,
@@ -134,6 +134,11 @@ impl OutputVersion {
     /// Returns `true` for a temporary file that cannot be read.
     pub fn is_absent_file(&self) -> bool {
         self.location == VersionLocation::Absent && !self.content.is_directory()
+    }
+
+    /// Returns the path at which the task wrote this version of the local `path`.
+    pub(crate) fn task_path<'a>(&self, path: &'a [u8]) -> &'a [u8] {
+        &path[self.prefix_len as usize..]
     }
 
     pub fn is_in_project(&self) -> bool {

@@ -150,7 +150,16 @@ impl ResultIndex {
                 }
             }
         }
-        Err(reason.unwrap_or(RerunReason::NoResult))
+        Err(reason.unwrap_or_else(|| self.missing_result_reason(query)))
+    }
+
+    /// The results of a resumed batch have replaced those of earlier batches in the record.
+    fn missing_result_reason(&self, query: &Query<'_>) -> RerunReason {
+        let same_key = self.record.jobs.get(&query.job.name).map(|job| job.tasks_with_key(query.stored.key));
+        match same_key.into_iter().flatten().find(|task| task.run == self.own_batch) {
+            Some(task) => check_reusable(task).err().unwrap_or(RerunReason::Reopened),
+            None => RerunReason::NoResult,
+        }
     }
 
     pub(super) fn is_temporary(&self, job: JobId) -> bool {

@@ -21,6 +21,8 @@ pub enum RerunReason {
     Service,
     #[error("it did not complete last time")]
     Unsuccessful,
+    #[error("the resumed batch needs its outputs again")]
+    Reopened,
     #[error("{}", describe_change(.0, *.1))]
     Changed(SignaturePart, Change),
     /// The files were too many to remember each.

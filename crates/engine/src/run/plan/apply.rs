@@ -95,7 +95,7 @@ impl PreparedBatch<'_> {
         Ok(())
     }
 
-    fn append(&mut self, entries: Vec<JournalEntry>) {
+    pub(in crate::run) fn append(&mut self, entries: Vec<JournalEntry>) {
         self.directory.journal().append(entries.iter().cloned(), None);
         for entry in entries {
             self.recovered.apply(entry, /* is_synced */ true);
