@@ -267,12 +267,13 @@ fn reading_outputs_through_a_symlink_is_reported() {
     for (link, input) in [("ln -s tmp l", "l"), ("ln -s tmp l", "l/*"), ("ln -s tmp/t l", "l")] {
         let direct = "name = 'use' | inputs = [{ job = 'make' }] | shell = 'true'";
         let linked = format!("name = 'other' | after = ['use'] | inputs = ['{input}'] | shell = 'true'");
-        let env = project("", &[MAKE, direct, &linked]);
+        let env = with_host(project("", &[MAKE, direct, &linked]));
         sh(&env, &format!("mkdir tmp; touch in tmp/t; {link}"));
         let cause = "'other' reads the outputs of 'make' through the symlink l";
         try_run(&env, "").assert_exit_code(2).assert_stderr_contains(cause);
         env.write("b.toml", env.read_text("b.toml").replace("temporary = true", ""));
         run(&env, "").assert_stderr_contains(cause);
+        try_run(&env, DETACHED).assert_exit_code(2).assert_stderr_contains(cause);
     }
 }
 

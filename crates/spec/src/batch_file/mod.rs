@@ -205,6 +205,8 @@ pub struct BatchFileContext {
     pub home: Option<PathBuf>,
     /// The names and values of the variables that the user has set.
     pub variables: Vec<(String, String)>,
+    /// Whether hosts will manage the batch.
+    pub is_detached: bool,
 }
 
 impl BatchFileContext {
@@ -287,7 +289,8 @@ pub fn parse(path: &Path, file_name: &str, text: &str, context: &BatchFileContex
     let entries =
         entries.map_or_else(Vec::new, |entries| validate::validate_and_sort(entries, anchor, context, &mut errors));
     let is_checkable = errors.count() == 0 && context.legacy_file.is_none();
-    let warnings = if is_checkable { symlinks::check(&entries, &base_dir, &mut errors) } else { Vec::new() };
+    let warnings =
+        if is_checkable { symlinks::check(&entries, &base_dir, context.is_detached, &mut errors) } else { Vec::new() };
     BatchFile { name, base_dir, entries, warnings, file_name: file_name.to_owned(), text: text.to_owned() }
         .into_result(errors)
 }

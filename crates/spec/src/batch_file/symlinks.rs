@@ -25,9 +25,13 @@ struct ResolvedPath {
     symlink: Option<PathBuf>,
 }
 
-/// Reports an error for a temporary dependency, and returns a warning for any other. `entries` must be in topological
-/// order.
-pub(super) fn check(entries: &[JobEntry], base_dir: &Path, errors: &mut ErrorCollector) -> Vec<String> {
+/// Reports errors for the inputs that would lack files, and returns warnings for the others.
+pub(super) fn check(
+    entries: &[JobEntry],
+    base_dir: &Path,
+    is_detached: bool,
+    errors: &mut ErrorCollector,
+) -> Vec<String> {
     let base_dir = base_dir.canonicalize().unwrap_or_else(|_| base_dir.to_owned());
     let (mut inputs, mut outputs) = (Vec::new(), Vec::new());
     for (index, JobEntry { job, .. }) in entries.iter().enumerate() {
@@ -59,8 +63,10 @@ pub(super) fn check(entries: &[JobEntry], base_dir: &Path, errors: &mut ErrorCol
             let hint = "use the same path in both jobs";
             if producer.temporary_for.is_some() {
                 errors.add(spans.value_span("temporary"), format!("{cause}, so they cannot be temporary"), hint);
+            } else if is_detached {
+                errors.add(spans.value_span("outputs"), format!("{cause}, which a detached batch cannot follow"), hint);
             } else {
-                warnings.push(format!("{cause}, so it would not get the new ones with --detach\n  hint: {hint}"));
+                warnings.push(format!("warning: {cause}, which a detached batch cannot follow\n  hint: {hint}"));
             }
         }
     }

@@ -172,7 +172,8 @@ pub(super) fn try_update_services(args: &BatchArgs) -> Result<Option<u8>, CliErr
 
 fn build_batch(args: &BatchArgs) -> Result<Batch, CliError> {
     let batch = args.common.new_batch("", BatchKind::Command)?;
-    let context = BatchFileContext::for_cluster(&batch.cluster);
+    let is_detached = background::handover_placement().is_some();
+    let context = BatchFileContext { is_detached, ..BatchFileContext::for_cluster(&batch.cluster) };
     load_jobs(args, &args.file, batch, context)
 }
 
