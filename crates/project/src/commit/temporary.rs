@@ -1,28 +1,23 @@
 //! Removes temporary outputs from the project, once no task needs them.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
 
 use titan_fs::{normalize, parent_dir};
 use titan_manager::journal::{CommittedContent, JournalEntry, OutputNote, OutputNoteKind, SignaturePart};
-use titan_proto::files::{BlobId, OutputPattern};
+use titan_proto::files::OutputPattern;
 use titan_proto::id::{JobId, TaskId};
 use titan_spec::paths::{DeclaredInput, path_from_bytes};
 use titan_store::history::{BatchHistory, TaskView};
 
 use super::Committer;
 use crate::files::contents::content_at;
+use crate::files::digest::FileDigest;
 use crate::files::output_catalog::project_path;
 use crate::files::{OutputVersion, TaskFiles, VersionLocation};
 use crate::reuse::record::Record;
 use crate::snapshot::SharedInputs;
-
-/// Recognizes the user's files among the outputs: those that a task has received, and has only modified.
-struct SourceFinder<'a> {
-    record: &'a Record,
-    shared_inputs: BTreeMap<BlobId, SharedInputs>,
-}
 
 impl Committer {
     /// Returns the jobs with an output that a symlink among the outputs of `job` points to.
@@ -51,7 +46,7 @@ impl Committer {
         record: &Record,
         files_of: &dyn Fn(TaskId) -> TaskFiles,
     ) {
-        let sources = SourceFinder { record, shared_inputs: SharedInputs::read_all(&self.backups.batch_dir) };
+        let shared_inputs = SharedInputs::read_all(&self.backups.batch_dir);
         let root = &self.project.root;
         let mut versions = self.versions.lock();
         let mut outputs: Vec<(Vec<u8>, OutputVersion)> = Vec::new();
@@ -69,9 +64,13 @@ impl Committer {
             let local_path = root.join(path_from_bytes(path));
             let is_unchanged = content_at(&local_path)
                 .is_ok_and(|current| same_path.iter().any(|(_, version)| version.content == current));
+            // The first task to write the path may only have modified a file of the user's. But a copy of the project
+            // also has the temporary outputs that an earlier run has kept.
+            let mut digests = shared_inputs.values().filter_map(|inputs| inputs.get(first_version.task_path(path)));
+            let was_shared_source = digests.any(|digest| digest != FileDigest::Directory) && !record.was_created(path);
             let first_task = history.task(first_version.task);
-            let was_source = sources.is_shared_source(path, first_version)
-                || was_own_input(path, first_version, &first_task, &files_of(first_task.task));
+            let was_source =
+                was_shared_source || was_own_input(path, first_version, &first_task, &files_of(first_task.task));
             if !is_unchanged || was_source || !remove(&local_path) {
                 continue;
             }
@@ -82,15 +81,6 @@ impl Committer {
             }
         }
         self.journal.flush();
-    }
-}
-
-impl SourceFinder<'_> {
-    /// A copy of the project also has the temporary outputs that an earlier run has kept. They are no sources.
-    fn is_shared_source(&self, path: &[u8], version: &OutputVersion) -> bool {
-        let sets = self.shared_inputs.values();
-        let mut received = sets.filter_map(|inputs| inputs.get(version.task_path(path))?.content_hash());
-        received.any(|hash| !self.record.has_created(path, hash))
     }
 }
 

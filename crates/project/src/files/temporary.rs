@@ -27,7 +27,7 @@ impl VersionIndex {
         let versions = view.inherited_versions().chain(read_in_place).map(|(_, version)| version);
         let mut producers: BTreeSet<TaskId> =
             versions.filter(|version| version.is_absent_file()).map(|version| version.task).collect();
-        // Such a task declares no files, so its dependencies are all that says what its programs read.
+        // Such a task declares no files, so only its dependencies show what its programs may read.
         if named_paths.runs_in_project {
             for (dependency_index, _) in self.order.upstream_jobs(task.job) {
                 producers.extend(self.tasks_with_absent_outputs_in(&self.order.partners(task, dependency_index).1));

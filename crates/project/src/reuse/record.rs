@@ -28,7 +28,7 @@ use titan_spec::batch_file::last_run::LastRun;
 use titan_spec::paths::path_from_bytes;
 
 use crate::files::contents::content_at;
-use crate::files::digest::{FileDigest, short_hash};
+use crate::files::digest::FileDigest;
 use crate::snapshot::SharedInputs;
 
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -187,10 +187,9 @@ impl Record {
             .is_some_and(|file| file.was_created && current_blob().is_some_and(|blob| file.has_version(blob)))
     }
 
-    /// Returns `true` if a task has created the file at `path`, and has written a version with this short hash.
-    pub(crate) fn has_created(&self, path: &[u8], hash: u64) -> bool {
-        let Some(file) = self.written.get(path) else { return false };
-        file.was_created && file.versions.iter().any(|version| short_hash(version.blob) == hash)
+    /// Returns `true` if a task has written the file at `path` without getting it.
+    pub(crate) fn was_created(&self, path: &[u8]) -> bool {
+        self.written.get(path).is_some_and(|file| file.was_created)
     }
 
     /// Returns the files that tasks have created without declaring them, each with the name of the job.
