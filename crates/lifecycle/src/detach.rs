@@ -10,6 +10,7 @@ use titan_config::{Error, ErrorKind};
 use titan_control::client::{BatchClient, PreparedHandover, ReplicaPlacement, can_run_detached};
 use titan_control::daemon_hosts::daemon_hosts;
 use titan_engine::runtime::block_on;
+use titan_spec::batch_file::symlinks;
 use titan_store::detached::DetachRecord;
 use titan_store::end_marker::EndMarker;
 use titan_store::lock;
@@ -75,9 +76,10 @@ impl BatchHandle {
         if let Some(end_marker) = EndMarker::read(batch_dir).filter(|_| lock::batch_holder(batch_dir).is_none()) {
             return Err(LifecycleError::CannotDetachFinished(self.describe_outcome(&end_marker)));
         }
-        let cluster = self.specification()?.batch.cluster;
-        self.check_manager_hosts(&cluster, placement)?;
-        describe_excluded_host(&cluster).inspect(|message| self.frontend.warn(message));
+        let batch = self.specification()?.batch;
+        self.check_manager_hosts(&batch.cluster, placement)?;
+        symlinks::check_detachable(&batch)?;
+        describe_excluded_host(&batch.cluster).inspect(|message| self.frontend.warn(message));
         self.with_client("detach", async |client| client.ensure_local_manager_responds().await)?;
         block_on(async {
             let mut shutdown = self.frontend.listen_for_shutdown()?;

@@ -278,6 +278,19 @@ fn reading_outputs_through_a_symlink_is_reported() {
 }
 
 #[test]
+fn running_batch_that_reads_outputs_through_a_symlink_is_not_detached() {
+    let make = "name = 'make' | shell = 'touch BEGUN; sleep 600' | outputs = ['tmp/t']";
+    let env = with_host(project("", &[make, "name = 'use' | after = ['make'] | inputs = ['l'] | shell = 'true'"]));
+    env.write("b.toml", env.read_text("b.toml").replace("BEGUN", env.path("begun").to_str().unwrap()));
+    sh(&env, "mkdir tmp; ln -s tmp l");
+    let mut titan = TestProcess::spawn(&mut env.titan_command("batch b.toml --cluster c.toml"));
+    wait_until(WAIT_TIMEOUT, "the producer runs", || env.path("begun").exists());
+    env.run_titan("detach").assert_exit_code(2).assert_stderr_contains("cannot detach the batch: 'use' reads");
+    titan.send_signal(Signal::TERM);
+    titan.wait();
+}
+
+#[test]
 fn resume_writes_a_missing_file_again() {
     let env = pair();
     run(&env, "");

@@ -38,7 +38,7 @@ pub mod select;
 mod service;
 mod settings;
 mod split;
-mod symlinks;
+pub mod symlinks;
 mod template;
 mod temporary;
 mod validate;

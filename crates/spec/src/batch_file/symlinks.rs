@@ -5,6 +5,7 @@
 
 use std::path::{Path, PathBuf};
 
+use titan_config::Error;
 use titan_config::toml_file::ErrorCollector;
 use titan_fs::{normalize, parent_dir};
 
@@ -12,10 +13,20 @@ use super::JobEntry;
 use super::path_shape::{PathShape, input_templates, text_with_unknowns};
 use super::temporary::find_successors;
 use super::validate::find_dependents;
+use crate::batch::{Batch, Job};
 use crate::paths::{path_from_bytes, path_to_bytes, printable_path};
 
 /// Maximum number of symlinks that are followed in one path.
 const MAX_SYMLINKS: usize = 40;
+const HINT: &str = "use the same path in both jobs";
+
+/// A job that reads the outputs of a dependency through a symlink.
+struct LinkedRead {
+    /// The position of the dependency.
+    producer: usize,
+    /// Names both jobs and the symlink.
+    cause: String,
+}
 
 /// The absolute path of an input or an output.
 struct ResolvedPath {
@@ -32,9 +43,34 @@ pub(super) fn check(
     is_detached: bool,
     errors: &mut ErrorCollector,
 ) -> Vec<String> {
+    let jobs: Vec<&Job> = entries.iter().map(|entry| &entry.job).collect();
+    let mut warnings = Vec::new();
+    for LinkedRead { producer, cause } in find_linked_reads(&jobs, base_dir) {
+        let JobEntry { job, spans, .. } = &entries[producer];
+        if job.temporary_for.is_some() {
+            errors.add(spans.value_span("temporary"), format!("{cause}, so they cannot be temporary"), HINT);
+        } else if is_detached {
+            errors.add(spans.value_span("outputs"), format!("{cause}, which a detached batch cannot follow"), HINT);
+        } else {
+            warnings.push(format!("warning: {cause}, which a detached batch cannot follow\n  hint: {HINT}"));
+        }
+    }
+    warnings.dedup();
+    warnings
+}
+
+/// Fails if a task of a batch that has started would lack files once hosts manage it.
+pub fn check_detachable(batch: &Batch) -> Result<(), Error> {
+    match find_linked_reads(&Vec::from_iter(&batch.jobs), &batch.root).first() {
+        Some(read) => Err(Error::usage(format!("cannot detach the batch: {}", read.cause)).with_hint(HINT)),
+        None => Ok(()),
+    }
+}
+
+fn find_linked_reads(jobs: &[&Job], base_dir: &Path) -> Vec<LinkedRead> {
     let base_dir = base_dir.canonicalize().unwrap_or_else(|_| base_dir.to_owned());
     let (mut inputs, mut outputs) = (Vec::new(), Vec::new());
-    for (index, JobEntry { job, .. }) in entries.iter().enumerate() {
+    for (index, job) in jobs.iter().enumerate() {
         let shared = job.shared_inputs.iter().map(|input| input.local_path.clone());
         for text in input_templates(job).map(text_with_unknowns).chain(shared) {
             inputs.push((index, ResolvedPath::new(&base_dir, &text, /* follows_last */ true)));
@@ -44,12 +80,12 @@ pub(super) fn check(
             outputs.push((index, ResolvedPath::new(&base_dir, &text, /* follows_last */ false)));
         }
     }
-    let mut warnings = Vec::new();
+    let mut reads = Vec::new();
     if inputs.iter().chain(&outputs).all(|(_, path)| path.symlink.is_none()) {
-        return warnings;
+        return reads;
     }
     inputs.retain(|(_, input)| !outputs.iter().any(|(_, output)| output.as_written.may_overlap(&input.as_written)));
-    let dependents = find_dependents(entries);
+    let dependents = find_dependents(jobs.iter().copied());
     for (reader, input) in &inputs {
         for (producer, output) in outputs.iter().filter(|(_, output)| output.resolved.likely_overlaps(&input.resolved))
         {
@@ -57,21 +93,13 @@ pub(super) fn check(
             if !find_successors(*producer, &dependents).contains(reader) {
                 continue;
             }
-            let (JobEntry { job: producer, spans, .. }, reader) = (&entries[*producer], &entries[*reader].job.name);
+            let (producer_name, reader_name) = (&jobs[*producer].name, &jobs[*reader].name);
             let symlink = printable_path(path_to_bytes(symlink.strip_prefix(&base_dir).unwrap_or(symlink)));
-            let cause = format!("'{reader}' reads the outputs of '{}' through the symlink {symlink}", producer.name);
-            let hint = "use the same path in both jobs";
-            if producer.temporary_for.is_some() {
-                errors.add(spans.value_span("temporary"), format!("{cause}, so they cannot be temporary"), hint);
-            } else if is_detached {
-                errors.add(spans.value_span("outputs"), format!("{cause}, which a detached batch cannot follow"), hint);
-            } else {
-                warnings.push(format!("warning: {cause}, which a detached batch cannot follow\n  hint: {hint}"));
-            }
+            let cause = format!("'{reader_name}' reads the outputs of '{producer_name}' through the symlink {symlink}");
+            reads.push(LinkedRead { producer: *producer, cause });
         }
     }
-    warnings.dedup();
-    warnings
+    reads
 }
 
 impl ResolvedPath {

@@ -12,7 +12,7 @@ use crate::batch::{Job, JobValues};
 
 /// `entries` must be in topological order.
 pub(super) fn find_consumers(entries: &mut [JobEntry], errors: &mut ErrorCollector) {
-    let dependents = find_dependents(entries);
+    let dependents = find_dependents(entries.iter().map(|entry| &entry.job));
     for index in 0..entries.len() {
         let JobEntry { job, spans, is_valid, .. } = &entries[index];
         if job.temporary_for.is_none() || !is_valid {

@@ -14,7 +14,7 @@ use titan_proto::id::JobId;
 
 use super::output_index::OutputIndex;
 use super::{BatchFileContext, JobEntry, MAX_TASKS_WITHOUT_CONFIRMATION, joins, requests, temporary};
-use crate::batch::{InputSpec, JobValues, RunSpec, Workdir};
+use crate::batch::{InputSpec, Job, JobValues, RunSpec, Workdir};
 use crate::paths::DeclaredOutput;
 
 /// Maximum number of tasks in a job, even with `--yes`. Task indices are 32-bit.
@@ -174,7 +174,7 @@ fn check_task_and_output_counts(entry: &JobEntry, allows_large_jobs: bool, error
 /// `None`.
 fn topological_order(entries: &[JobEntry], errors: &mut ErrorCollector) -> Option<Vec<usize>> {
     let mut unsorted_dependency_counts: Vec<usize> = entries.iter().map(|entry| entry.job.dependencies.len()).collect();
-    let dependents = find_dependents(entries);
+    let dependents = find_dependents(entries.iter().map(|entry| &entry.job));
     let mut ready_jobs: BTreeSet<usize> =
         (0..entries.len()).filter(|job_index| unsorted_dependency_counts[*job_index] == 0).collect();
     let mut order = Vec::with_capacity(entries.len());
@@ -206,10 +206,12 @@ fn topological_order(entries: &[JobEntry], errors: &mut ErrorCollector) -> Optio
 }
 
 /// Returns the direct dependents of each job.
-pub(super) fn find_dependents(entries: &[JobEntry]) -> Vec<Vec<usize>> {
-    let mut dependents = vec![Vec::new(); entries.len()];
-    for (job_index, entry) in entries.iter().enumerate() {
-        entry.job.dependencies.iter().for_each(|dependency| dependents[dependency.job.0 as usize].push(job_index));
+pub(super) fn find_dependents<'a>(jobs: impl ExactSizeIterator<Item = &'a Job>) -> Vec<Vec<usize>> {
+    let mut dependents = vec![Vec::new(); jobs.len()];
+    for (job_index, job) in jobs.enumerate() {
+        for dependency in &job.dependencies {
+            dependents[dependency.job.0 as usize].push(job_index);
+        }
     }
     dependents
 }
