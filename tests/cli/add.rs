@@ -152,7 +152,7 @@ fn add_uploads_input_files_to_detached_map() {
         .assert_exit_code(0);
     // Invalid additions are rejected: a missing input file, a file outside the working directory, and an empty list.
     env.run_titan("add map b").assert_exit_code(2).assert_stderr_contains("does not exist");
-    env.run_titan("add map ../b").assert_exit_code(2).assert_stderr_contains("outside the current directory");
+    env.run_titan("add map ../b").assert_exit_code(2).assert_stderr_contains("does not exist on the local machine");
     env.run_titan("add map -a /dev/null").assert_exit_code(2).assert_stderr_contains("the input has no values");
     env.write("b", "second\n");
     env.run_titan("add map b").assert_exit_code(0);

@@ -29,7 +29,7 @@ const INPUT_FILES: [(&str, &str); 15] = [
     ),
     (
         "files.toml",
-        "[[job]]\nname = 'a'\nshell = 'x'\narray = { n = [1, 2] }\noutputs = ['out', '../up']\n[[job]]\nname = 'b'\nshell = 'x'\ninputs = ['out', 'none', '/etc/x', 5]\n",
+        "[[job]]\nname = 'a'\nshell = 'x'\narray = { n = [1, 2] }\noutputs = ['out', 'a/../up']\n[[job]]\nname = 'b'\nshell = 'x'\ninputs = ['out', 'none', '/etc/x', 5]\n",
     ),
     (
         "kernels.toml",
@@ -110,11 +110,11 @@ const CASES: [&str; 78] = [
     "map -s 'cat <<{}' ::: 1",
     // Input and output files.
     "map -i none cat ::: 1",
-    "map -i {} cat ::: /etc/hostname",
+    "map -i {} cat ::: /etc/../hostname",
     "map -i '*.none' cat ::: 1",
     "map -i {%} cat ::: 1",
     "map -o none true ::: 1",
-    "map -o ../x true ::: 1",
+    "map -o a/../x true ::: 1",
     "map --base none true ::: 1",
     // Batch files.
     "batch nowhere.toml",

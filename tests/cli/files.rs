@@ -108,8 +108,6 @@ fn dot_separator_sets_path_in_task_dir() {
     ));
     assert_eq!(output.assert_exit_code(0).stdout_text(), "one.txt\nx\n");
     assert_eq!(env.read_text("back/x/y"), "one");
-    let output = env.run_sh("$titan map -i {} cat ::: /etc/hosts").assert_exit_code(1);
-    output.assert_stderr_contains("'/etc/hosts' is outside the current directory: insert '/./'");
 }
 
 #[test]

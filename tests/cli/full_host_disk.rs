@@ -144,3 +144,22 @@ fn damaged_stored_result_runs_again_with_a_warning() {
         output.assert_stderr_count(1, "a stored result is damaged, so its task runs again: ");
     }
 }
+
+#[test]
+fn large_input_avoids_a_small_tmp_unless_the_cluster_file_names_the_directory() {
+    let script = r#"set -e
+        mkdir project; cd project; head -c 6000000 /dev/urandom > data
+        # The test's own files may be in /tmp, so the host reaches them through /mnt.
+        login="mount --rbind $PWD/.. /mnt && cd /mnt && mount -t tmpfs -o size=4m none /tmp && exec env -u TMPDIR \
+            HOME=/mnt/disk XDG_CACHE_HOME=/mnt/disk/cache XDG_STATE_HOME=/mnt/disk/state sh"
+        echo "$login" > ../login
+        on_host() {
+            printf '[[host]]\nname = "a"\ncommand = ["unshare", "-m", "sh", "%s"]\n%s\n' $PWD/../login "$1" > ../c.toml
+            $titan map --cluster ../c.toml --wait-for-hosts 0 -i {} -s 'test -s {} && pwd' ::: data
+        }
+        on_host '' | grep -v ^/tmp/
+        on_host 'scratch = "~/new/dir"' | grep ^/mnt/disk/new/dir/
+        ! on_host 'scratch = "/tmp"'"#;
+    let Some(output) = TestEnv::new().run_sh_with_small_disk("disk", 1 << 30, script) else { return };
+    output.assert_exit_code(0).assert_stderr_contains("set 'scratch' for the host in the cluster file");
+}

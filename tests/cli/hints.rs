@@ -476,7 +476,7 @@ fn retry_is_suggested_only_if_it_can_succeed() {
     env.write("data", "");
     for args in [
         "--sync -o out -s 'echo {} >out' ::: 1 2",
-        "--sync -o {} touch ::: ../out",
+        "--sync -o {} touch ::: a/../out",
         "-o out2 cat ::: data",
         "--memory 9T echo ::: 1",
     ] {
@@ -485,7 +485,7 @@ fn retry_is_suggested_only_if_it_can_succeed() {
             .assert_stderr_contains("a new batch")
             .assert_stderr_excludes("retry failed");
     }
-    let mixed_failures = run(&env, "map", "--sync -o {} false ::: ../out out").assert_exit_code(1);
+    let mixed_failures = run(&env, "map", "--sync -o {} false ::: a/../out out").assert_exit_code(1);
     mixed_failures.assert_stderr_contains("a new batch").assert_stderr_contains("retry failed");
 }
 

@@ -334,6 +334,22 @@ fn line_buffer_prints_lines_immediately() {
 }
 
 #[test]
+fn line_buffer_unbuffers_python_unless_the_variable_is_set() {
+    let env = TestEnv::new();
+    for (variable, options, expected) in [
+        ("", "--line-buffer", "1"),
+        ("", "", "unset"),
+        ("PYTHONUNBUFFERED=", "--line-buffer", ""),
+        ("", "--line-buffer --env PYTHONUNBUFFERED=x", "x"),
+    ] {
+        let script = format!(
+            "unset PYTHONUNBUFFERED; {variable} $titan map {options} -n0 -s 'echo ${{PYTHONUNBUFFERED-unset}}' ::: 1"
+        );
+        assert_eq!(env.run_sh(&script).assert_exit_code(0).stdout_text().trim(), expected, "{script}");
+    }
+}
+
+#[test]
 fn line_buffer_prints_output_of_every_attempt() {
     let script =
         "$titan map --lb --retries 1 -n0 -s 'echo try $TITAN_ATTEMPT; test $TITAN_ATTEMPT = 2' ::: a 2>/dev/null";

@@ -113,6 +113,33 @@ fn command_without_outputs_waits_for_lease_even_with_sync() {
 }
 
 #[test]
+fn wait_for_lease_names_only_an_option_that_the_job_accepts() {
+    let _permit = BudgetPermit::acquire(THREE_HOSTS.len());
+    for (command, table, expected) in
+        [("batch", "job", Some("idempotent = true")), ("batch", "service", None), ("map -o out --rerun lost", "", None)]
+    {
+        let env = TestEnv::new();
+        write_shell_cluster(&env, &THREE_HOSTS, 1);
+        let script = format!("{}; exec sleep 1000", record_agent_script(&env));
+        env.write("b.toml", format!("[[{table}]]\nname = 'a'\nshell = '{script}'\n"));
+        let work = if table.is_empty() { format!("-n0 -s '{script}' ::: 1") } else { "b.toml".to_owned() };
+        let titan = spawn_titan(&env, &format!("$titan {command} {LONG_LEASE_OPTIONS} {work}"));
+        let (agent_pid, _) = suspend_agent(&env);
+        let explanation =
+            || env.run_titan("status").stdout_text().lines().find(|line| line.contains("its lease")).map(str::to_owned);
+        wait_until(WAIT_TIMEOUT, "status explains the wait", || explanation().is_some());
+        let explanation = explanation().unwrap();
+        assert!(
+            expected.map_or(!explanation.contains("idempotent"), |option| explanation.contains(option)),
+            "{explanation}"
+        );
+        send_signal(agent_pid, Signal::CONT);
+        titan.send_signal(Signal::INT);
+        titan.wait().assert_exit_code(130);
+    }
+}
+
+#[test]
 fn halt_now_does_not_wait_for_lease() {
     let _permit = BudgetPermit::acquire(2);
     let env = TestEnv::new();

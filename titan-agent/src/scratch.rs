@@ -32,6 +32,7 @@ use titan_platform::StorageMedium;
 use titan_platform::fs::storage_medium;
 use titan_platform::machine;
 use titan_platform::sync::lock;
+use titan_proto::command::SCRATCH_DIR_ENV;
 use titan_proto::id::AttemptId;
 
 use crate::files::eviction::CacheEvictor;
@@ -47,15 +48,20 @@ const SCRATCH_PREFIX: &str = "titan-scratch-";
 const PRIVATE_PARENT_PREFIX: &str = "titan-task-";
 /// Parent of the fallback scratch directory.
 const FALLBACK_PARENT: &str = "/var/tmp";
+/// A file system is large enough for a task if it has this many times the task's inputs free, which leaves room for
+/// the outputs and for other tasks.
+const FREE_SPACE_PER_INPUT_BYTE: u64 = 8;
+/// Smaller inputs are not worth a query of the free space.
+const MIN_LARGE_INPUT_BYTES: u64 = 1 << 20;
 
 /// The agent's scratch directory and its alternative locations. Each is created on demand, under a unique name.
 #[derive(Debug)]
 pub(crate) struct ScratchDirs {
-    /// The scratch directory in the system's temporary directory.
+    /// The scratch directory in the configured directory, or else in the system's temporary directory.
     pub(crate) primary_dir: PathBuf,
     /// The scratch directory to use if `primary_dir` is full.
     fallback_dir_path: PathBuf,
-    /// A scratch directory in the host cache. Tasks with shared inputs use it if `primary_dir` is memory-backed.
+    /// A scratch directory in the host cache. Tasks use it if `primary_dir` does not suit their inputs.
     cache_scratch_dir: PathBuf,
     /// The unique suffix of the directory names. It starts with the watcher's PID.
     pub(crate) id: String,
@@ -74,7 +80,7 @@ impl ScratchDirs {
     pub(crate) fn new(id: &str) -> Self {
         let name = format!("{SCRATCH_PREFIX}{id}");
         let fallback_dir_path = Path::new(FALLBACK_PARENT).join(&name);
-        let primary_dir = std::env::temp_dir().join(&name);
+        let primary_dir = primary_parent().join(&name);
         Self {
             evictor: Arc::new(CacheEvictor::new(vec![primary_dir.clone(), fallback_dir_path.clone()])),
             cache_scratch_dir: cache::preferred_dir().join(name),
@@ -94,14 +100,26 @@ impl ScratchDirs {
 
     /// Creates and returns the scratch directory to use for a task.
     ///
-    /// If the task has shared inputs (files that all tasks of its job need), a memory-backed `/tmp` is avoided, unless
-    /// `TMPDIR` selects it explicitly.
-    pub(crate) fn ensure_dir_for_task(&self, has_shared_inputs: bool, batch_key: u64) -> io::Result<&Path> {
+    /// Unless the user has chosen a directory, `/tmp` is avoided if it is small for the inputs. If it is memory-backed,
+    /// it is also avoided for shared inputs (files that all tasks of a job need), whose copies stay between tasks.
+    pub(crate) fn ensure_dir_for_task(
+        &self,
+        has_shared_inputs: bool,
+        input_bytes: u64,
+        batch_key: u64,
+    ) -> io::Result<&Path> {
         let mut scratch_dir = self.ensure_primary_dir()?;
-        let is_memory_backed = || storage_medium(scratch_dir) == StorageMedium::Memory;
-        if has_shared_inputs && std::env::var_os("TMPDIR").is_none() && is_memory_backed() {
-            let fallback = || self.fallback_dir().filter(|fallback| self.create_locked(fallback).is_ok());
-            scratch_dir = self.ensure_cache_scratch_dir().or_else(fallback).unwrap_or(scratch_dir);
+        if std::env::var_os("TMPDIR").is_none() && configured_parent().is_none() {
+            if has_shared_inputs && storage_medium(scratch_dir) == StorageMedium::Memory {
+                scratch_dir = self.ensure_dir_on_disk(0).unwrap_or(scratch_dir);
+            }
+            if input_bytes >= MIN_LARGE_INPUT_BYTES {
+                let free_bytes = free_bytes_beside(scratch_dir);
+                if free_bytes / FREE_SPACE_PER_INPUT_BYTE < input_bytes {
+                    // A directory with about as much space is probably on the same file system.
+                    scratch_dir = self.ensure_dir_on_disk(free_bytes * 2 + 1).unwrap_or(scratch_dir);
+                }
+            }
         }
         let key_path = scratch_dir.join(BATCH_KEY_FILE);
         // A full disk may have left the file empty.
@@ -111,12 +129,13 @@ impl ScratchDirs {
         Ok(scratch_dir)
     }
 
-    /// Creates the scratch directory in the host cache. Returns `None` unless the cache is on a local disk.
-    fn ensure_cache_scratch_dir(&self) -> Option<&Path> {
-        let path = &self.cache_scratch_dir;
-        path.parent()
-            .filter(|cache| private_dir::is_private(cache) && storage_medium(cache) == StorageMedium::LocalDisk)?;
-        self.create_locked(path).ok().map(|()| &**path)
+    /// Creates a scratch directory with this much free space: in the host cache if that is on a local disk, or else the
+    /// fallback.
+    fn ensure_dir_on_disk(&self, min_free_bytes: u64) -> Option<&Path> {
+        let cache = titan_fs::parent_dir(&self.cache_scratch_dir);
+        let is_cache_usable = private_dir::is_private(cache) && storage_medium(cache) == StorageMedium::LocalDisk;
+        let mut dirs = is_cache_usable.then_some(&*self.cache_scratch_dir).into_iter().chain(self.fallback_dir());
+        dirs.find(|dir| free_bytes_beside(dir) >= min_free_bytes && self.create_locked(dir).is_ok())
     }
 
     /// Creates a private directory, and locks it to show that it is in use.
@@ -199,12 +218,15 @@ impl ScratchDirs {
 
     /// Creates and locks the primary scratch directory if necessary, and returns its path.
     pub(crate) fn ensure_primary_dir(&self) -> io::Result<&Path> {
+        if let Some(parent) = configured_parent() {
+            fs::create_dir_all(&parent).map_err(|error| titan_fs::error_with_path(&parent, &error))?;
+        }
         self.create_locked(&self.primary_dir).map(|()| &*self.primary_dir)
     }
 
     /// Removes the scratch directories of the user's agents that were killed together with their watchers.
     pub(crate) fn remove_abandoned() {
-        for entry in [std::env::temp_dir(), cache::preferred_dir()].iter().flat_map(fs::read_dir).flatten().flatten() {
+        for entry in [primary_parent(), cache::preferred_dir()].iter().flat_map(fs::read_dir).flatten().flatten() {
             let name = entry.file_name();
             let Some(id) = name.to_str().and_then(|name| name.strip_prefix(SCRATCH_PREFIX)) else { continue };
             // The ID starts with the watcher's PID.
@@ -233,6 +255,24 @@ impl ScratchDirs {
             force_remove(scratch_dir);
         }
     }
+}
+
+/// Returns the directory that the host's `scratch` key names.
+fn configured_parent() -> Option<PathBuf> {
+    let dir = PathBuf::from(std::env::var_os(SCRATCH_DIR_ENV).filter(|dir| !dir.is_empty())?);
+    match (dir.strip_prefix("~"), std::env::home_dir()) {
+        (Ok(relative), Some(home)) => Some(home.join(relative)),
+        _ => Some(dir),
+    }
+}
+
+fn primary_parent() -> PathBuf {
+    configured_parent().unwrap_or_else(std::env::temp_dir)
+}
+
+/// Returns the free space where `dir` is or would be, or 0 if that is unknown.
+fn free_bytes_beside(dir: &Path) -> u64 {
+    rustix::fs::statvfs(titan_fs::parent_dir(dir)).map_or(0, |stats| stats.f_bavail.saturating_mul(stats.f_frsize))
 }
 
 /// Returns the path of the start marker for a task directory.

@@ -19,6 +19,8 @@ pub const SETUP_DIR_ENV: &str = "TITAN_SETUP_DIR";
 pub const VENV_DIR_ENV: &str = "TITAN_VENV";
 /// Environment variable with the path of the task's copy of the project. Set for jobs with a Python environment.
 pub const PROJECT_DIR_ENV: &str = "TITAN_PROJECT_DIR";
+/// Environment variable that tells an agent where to create task directories. It may start with `~/`.
+pub const SCRATCH_DIR_ENV: &str = "TITAN_SCRATCH";
 /// Environment variable that lists the GPUs available to tasks on a host.
 pub const GPU_LIST_ENV: &str = "TITAN_GPUS";
 /// Name of the resource through which a task requests whole GPUs.
@@ -112,6 +114,17 @@ impl CommandJob {
             self.resources.iter().find(|(name, _)| name == GPU_RESOURCE).map_or(0, |(_, count)| *count);
         self.gpu_thousandths.max(resource_count.saturating_mul(THOUSANDTHS_PER_GPU))
     }
+}
+
+/// The settings of one attempt that a [`CommandTask`] has no room for.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AttemptOptions {
+    /// `None` if the attempt has the limits of its job.
+    pub limits: Option<AttemptLimits>,
+    /// The indexes of the [`CommandTask::outputs`] that the task may leave out.
+    pub optional_outputs: Vec<u32>,
+    /// Whether the user sees each line at once, so that the task should not buffer its output.
+    pub is_unbuffered: bool,
 }
 
 /// Values that replace the fields of the same names in a [`CommandJob`] for one attempt.

@@ -30,6 +30,9 @@ pub enum AgentPlaceholder {
         /// Name of the port. Defaults to the service's first port.
         port: Option<String>,
     },
+    /// What makes a path in the task directory absolute: that directory and a slash. It is empty if a shell would need
+    /// quotes around it. Since version 11.
+    TaskDirPrefix,
 }
 
 impl CommandArg {
@@ -64,6 +67,7 @@ impl fmt::Display for AgentPlaceholder {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Slot => f.write_str("1"),
+            Self::TaskDirPrefix => Ok(()),
             Self::Address => f.write_str("{address}"),
             Self::Port(name) => write!(f, "{{port.{name}}}"),
             Self::Service { name, port: None } => write!(f, "{{service.{name}}}"),

@@ -25,6 +25,8 @@ pub enum FailureKind {
     NoSuitableHost,
     /// Another task has written the same output.
     OutputCollision,
+    /// The task did not write a declared output.
+    MissingOutput,
     /// The task failed in the batch that this one continues.
     Inherited,
     /// Any other failure, such as a nonzero exit code.
@@ -57,6 +59,8 @@ impl FailureReason {
             FailureKind::MemoryLimitExceeded
         } else if message.contains("not found on") || message.contains("isn't found on") {
             FailureKind::CommandNotFound
+        } else if message.starts_with("the task did not create output ") {
+            FailureKind::MissingOutput
         } else if message.contains("cannot start ") {
             FailureKind::CannotStart
         } else if message.starts_with("no host meets ") || is_service_too_large {

@@ -2,6 +2,7 @@
 //!
 //! Paths are `/`-separated byte strings, relative to the task directory.
 
+pub mod outside;
 mod pattern;
 
 use std::cmp::Ordering;

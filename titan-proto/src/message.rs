@@ -9,7 +9,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::command::{AttemptLimits, CommandJob, CommandTask, ProcessExit};
+use crate::command::{AttemptOptions, CommandJob, CommandTask, ProcessExit};
 use crate::files::{BlobId, BlobRequest, FileEntry, FileListBlob, FileSetId};
 use crate::id::{AttemptId, JobId, TaskId};
 use crate::service::ServiceEndpoint;
@@ -201,16 +201,15 @@ pub enum TaskPayload {
     },
     /// A command task.
     Command(Box<CommandTask>),
-    /// A command task with limits of its own. Since version 11. Only batches of format 6 have such tasks, and no older
-    /// agent can be running one of those.
-    CommandWithLimits(Box<CommandTask>, Box<AttemptLimits>),
+    /// A command task with options of its own. Since version 11. It is never sent to an older agent.
+    CommandWithOptions(Box<CommandTask>, Box<AttemptOptions>),
 }
 
 impl TaskPayload {
     /// Returns the command, unless the task runs a kernel.
     pub fn command(&self) -> Option<&CommandTask> {
         match self {
-            Self::Command(command) | Self::CommandWithLimits(command, _) => Some(command),
+            Self::Command(command) | Self::CommandWithOptions(command, _) => Some(command),
             Self::Kernel | Self::KernelWithParams { .. } => None,
         }
     }

@@ -2,6 +2,7 @@
 //!
 //! Valid UTF-8 is serialized as a string, and anything else as `{"base64": "…"}`. Binary formats store the raw bytes.
 
+use std::collections::BTreeSet;
 use std::ffi::OsString;
 use std::fmt;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
@@ -67,6 +68,18 @@ impl AsText for PathBuf {
 }
 
 impl<T: AsText> AsText for Vec<T> {
+    type Text = Vec<T::Text>;
+
+    fn to_text(&self) -> Self::Text {
+        self.iter().map(T::to_text).collect()
+    }
+
+    fn from_text(text: Self::Text) -> Self {
+        text.into_iter().map(T::from_text).collect()
+    }
+}
+
+impl<T: AsText + Ord> AsText for BTreeSet<T> {
     type Text = Vec<T::Text>;
 
     fn to_text(&self) -> Self::Text {

@@ -206,6 +206,14 @@ pub(super) fn may_be_proxy_failure(log: &str) -> bool {
         || log.contains("kex_exchange_identification")
 }
 
+/// Returns the port among the arguments of `ssh`, if it could be the slot count of an MPI host file's `node:8`.
+fn port_like_slot_count(destination: &str) -> Option<u16> {
+    const SSH_PORT: u16 = 22;
+    const MAX_LIKELY_SLOTS: u16 = 512;
+    let port = destination.split(' ').skip_while(|argument| *argument != "-p").nth(1)?.parse().ok()?;
+    (port != SSH_PORT && port <= MAX_LIKELY_SLOTS).then_some(port)
+}
+
 /// Determines why an ssh login failed.
 ///
 /// - `destination` holds the arguments with which the user would reach the host with `ssh`.
@@ -239,10 +247,17 @@ pub(super) fn diagnose(destination: &str, log: &str, stderr: &str) -> LoginFailu
         _ => Some(line),
     };
     let detail = detail_line.map(|line| format!(": {}", shorten_message(line))).unwrap_or_default();
-    let hint = matched_error
+    let mut hint = matched_error
         .hint
         .replace("{forget}", &remove_key_command(&format!("{log}\n{stderr}")))
         .replace("{}", destination);
+    if matched_error.kind == LaunchErrorKind::Unreachable
+        && let Some(port) = port_like_slot_count(destination)
+    {
+        hint += &format!(
+            "; Titan read {port} as the SSH port, so for {port} slots, write {port}/HOST instead of HOST:{port}"
+        );
+    }
     let error = LaunchError::new(
         format!("{}{detail}", matched_error.summary),
         Some(hint).filter(|hint| !hint.is_empty()),
@@ -288,6 +303,15 @@ mod tests {
 
     fn diagnose_log(log: &str) -> LaunchError {
         diagnose("-p 2222 me@a", log, "").error
+    }
+
+    #[test]
+    fn unreachable_small_port_may_be_a_number_of_slots() {
+        let hint = |destination| diagnose(destination, "connect to host a: Connection refused", "").error.hint.unwrap();
+        assert!(
+            hint("-p 8 a").ends_with("Titan read 8 as the SSH port, so for 8 slots, write 8/HOST instead of HOST:8")
+        );
+        assert!(["a", "-p 22 a", "-p 2222 a"].into_iter().all(|destination| !hint(destination).contains("slots")));
     }
 
     #[test]

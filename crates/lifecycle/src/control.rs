@@ -201,7 +201,10 @@ async fn collect_input_files(
     let first_index = client.count_tasks().await? as u32;
     let inputs = inputs::for_added_values(batch, job, values, first_index).map_err(Error::from)?;
     let Some(missing_path) = inputs.missing.first() else { return Ok(inputs) };
-    let error = Error::usage(format!("input '{}' does not exist", printable(&missing_path.to_string_lossy())));
+    let error = Error::usage(format!(
+        "input '{}' does not exist on the local machine",
+        printable(&missing_path.to_string_lossy())
+    ));
     Err(error.with_hint("paths are relative to the directory in which the map was started"))
 }
 

@@ -1,13 +1,10 @@
 //! Refuses options that would write the same file, or overwrite a file that defines the batch.
 
 use std::collections::BTreeMap;
-use std::ffi::OsString;
-use std::os::unix::ffi::OsStringExt;
 use std::path::PathBuf;
 use std::sync::Arc;
 
 use titan_config::Error;
-use titan_config::templates::Template;
 use titan_config::text::printable;
 use titan_config::values::WarningHandler;
 use titan_config::values::combine::ValueRow;
@@ -75,8 +72,10 @@ fn other_paths(batch: &Batch) -> Vec<(&'static str, PathBuf)> {
             }
         }
         for (values, number) in first_rows(batch, job).iter().zip(1..) {
-            let outputs = job.outputs.iter().flat_map(|output| output.expand_paths(values, number));
-            paths.extend(outputs.map(|path| ("an output of a task", OsString::from_vec(path).into())));
+            // An invalid path fails its task.
+            let outputs =
+                job.outputs.iter().flat_map(|output| output.outputs(values, number, &job.project_dir)).flatten();
+            paths.extend(outputs.map(|output| ("an output of a task", output.local_path(&output.pattern.text))));
         }
     }
     paths
@@ -85,7 +84,7 @@ fn other_paths(batch: &Batch) -> Vec<(&'static str, PathBuf)> {
 /// Returns the values of the job's first tasks. If they do not matter or are not known yet, returns one empty row.
 fn first_rows(batch: &Batch, job: &Job) -> Vec<ValueRow> {
     match &job.values {
-        _ if !job.outputs.iter().any(Template::has_placeholders) => vec![ValueRow::new()],
+        _ if !job.outputs.iter().any(|output| output.has_placeholders()) => vec![ValueRow::new()],
         JobValues::Array(array) => {
             (0..array.count() as u32).take(MAX_CHECKED_TASKS).map(|index| array.values(index)).collect()
         }

@@ -1,4 +1,4 @@
-//! Parsers for option values: halt policies, load limits, resource requests, label constraints and checkpoint
+//! Parsers for option values: halt and rerun policies, load limits, resource requests, label constraints and checkpoint
 //! intervals.
 
 use std::time::Duration;
@@ -7,7 +7,7 @@ use titan_config::ValueError;
 use titan_config::text::shorten;
 use titan_config::toml_file::is_resource_name;
 use titan_config::units::parse_duration;
-use titan_manager::{HaltCondition, HaltPolicy, LabelConstraint, LoadLimit};
+use titan_manager::{HaltCondition, HaltPolicy, LabelConstraint, LoadLimit, RerunPolicy};
 
 use crate::batch::job::{Checkpoint, CheckpointError};
 
@@ -30,6 +30,14 @@ pub enum OptionParseErrorKind {
 
 fn invalid_value(subject: &'static str, text: &str, hint: &'static str) -> OptionParseError {
     OptionParseError::new(OptionParseErrorKind::Invalid { subject, text: shorten(text) }, hint)
+}
+
+pub fn parse_rerun(text: &str) -> Result<RerunPolicy, ValueError> {
+    match text {
+        "anytime" => Ok(RerunPolicy::Anytime),
+        "lost" => Ok(RerunPolicy::Lost),
+        _ => Err(ValueError::new("unknown mode", "expected \"anytime\" or \"lost\"")),
+    }
 }
 
 /// Parses a halt policy: `never`, or a mode and a condition such as `now,fail=1`. Also accepts GNU parallel's short

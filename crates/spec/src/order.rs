@@ -31,6 +31,8 @@ struct JobNode {
     group_size: u32,
     /// A service precedes no task, because it runs concurrently with its dependents.
     is_service: bool,
+    /// Whether the rows come from an optional axis.
+    has_optional_rows: bool,
     /// `None` until the rows are known, and for a job that is independent of all others.
     rows: Option<Arc<TaskArray>>,
     joins: KeyJoins,
@@ -85,6 +87,7 @@ impl TaskOrder {
                 dependencies: job.dependencies.clone(),
                 group_size: group_size.max(1),
                 is_service: job.service.is_some(),
+                has_optional_rows: job.values.has_optional_rows(),
                 ..JobNode::default()
             });
         }
@@ -112,7 +115,12 @@ impl TaskOrder {
         for (index, dependency) in self.node(job).dependencies.iter().enumerate() {
             let upstream = self.node(dependency.job);
             if let Some(upstream_rows) = upstream.rows.as_ref().filter(|_| dependency.is_per_task) {
-                let join = join_rows(dependency, (self.job_name(job), &rows), (&upstream.name, upstream_rows))?;
+                let join = join_rows(
+                    dependency,
+                    (self.job_name(job), &rows),
+                    (&upstream.name, upstream_rows),
+                    upstream.has_optional_rows,
+                )?;
                 joins.extend(join.map(|join| (index, Arc::new(join))));
             }
         }

@@ -2,8 +2,10 @@
 //!
 //! Each declared file has a *local path* on the user's machine, and a *task path* relative to the *task directory*, in
 //! which the task runs on its host. The two paths are equal unless the declaration contains the marker `/./`, called
-//! the *anchor*: `/data/./x/y` has the local path `/data/x/y` and the task path `x/y`.
+//! the *anchor*: `/data/./x/y` has the local path `/data/x/y` and the task path `x/y`. Without an anchor, a path that is
+//! [outside] the project is mirrored.
 
+use std::borrow::Cow;
 use std::ffi::OsStr;
 use std::fs::Metadata;
 use std::io;
@@ -14,13 +16,13 @@ use std::path::{Path, PathBuf};
 use serde::{Deserialize, Serialize};
 use titan_config::text::printable;
 use titan_config::{Diagnostic, as_text};
-use titan_proto::files::{OutputPattern, escape_glob, is_safe_relative_path, unescape_glob};
+use titan_proto::files::{OutputPattern, escape_glob, is_safe_relative_path, outside, unescape_glob};
 
 /// Marks where the task path starts within a local path, as in `rsync --relative`.
 const ANCHOR: &[u8] = b"/./";
 
 /// A declared input: a path or a glob pattern.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DeclaredInput {
     /// The local path, with the anchor removed. In a glob pattern, literal metacharacters are escaped with a backslash.
     #[serde(with = "as_text")]
@@ -28,13 +30,16 @@ pub struct DeclaredInput {
     pub local_path: Vec<u8>,
     /// Whether `local_path` is a glob pattern.
     pub is_glob: bool,
-    /// Length of the prefix of `local_path` that came before the anchor. The remainder is the default task path.
+    /// Length of the prefix of `local_path` that came before the anchor. See [`task_path_of`].
     #[serde(rename = "anchor")]
     pub prefix_len: usize,
     /// Overrides the default task path. For a glob pattern, this is the directory that receives the matches.
     #[serde(with = "as_text")]
     #[serde(rename = "place")]
     pub destination: Option<Vec<u8>>,
+    /// Whether the task runs without the input if it does not exist. A stored input is never optional.
+    #[serde(skip)]
+    pub is_optional: bool,
 }
 
 /// A declared output: a path or glob pattern in the task directory, and the local directory to download it to.
@@ -44,6 +49,8 @@ pub struct DeclaredOutput {
     /// The local destination directory. Empty for the batch's base directory, which relative paths are resolved
     /// against.
     pub local_dir: PathBuf,
+    /// Whether the task may leave the output out.
+    pub is_optional: bool,
 }
 
 /// A declared path that cannot be mapped into the task directory. The variants hold the path, escaped for display.
@@ -51,30 +58,36 @@ pub struct DeclaredOutput {
 pub enum PathError {
     #[error("the path is empty")]
     Empty,
+    #[error("an empty value turns the path into '{0}'")]
+    EmptyCell(String),
+    #[error("an empty placeholder makes the path absolute: '{0}'")]
+    AccidentallyAbsolute(String),
+    #[error(
+        "a value that comes from another job leads to '{0}', which is outside the project and the directories that the \
+         batch file names"
+    )]
+    UntrustedValue(String),
     #[error("'{0}' is not a valid file name")]
     NoFileName(String),
-    #[error("'{0}' is the whole directory: name the files in it, or use --sync to upload and download a project")]
+    #[error("'{0}' is the whole directory: name the files in it")]
     EntireDirectory(String),
     #[error("'{0}': the path must not contain '..'")]
     ParentComponent(String),
     #[error("'{0}': the part after '/./' must be a relative path that stays inside the directory before it")]
     OutsideAnchor(String),
-    #[error(
-        "'{path}' is outside the current directory: insert '/./' before the part of the path to recreate in the task \
-         directory, as in {suggestion}"
-    )]
-    OutsideCurrentDir { path: String, suggestion: String },
+    #[error("'{0}' is not a path inside the task directory")]
+    NotInTaskDir(String),
 }
 
 impl Diagnostic for PathError {}
 
 impl DeclaredInput {
-    /// Parses a declared input. Fails if its task path would be outside the task directory.
+    /// Parses a declared input. Fails if it has no place in the task directory.
     pub fn new(text: &[u8], is_glob: bool) -> Result<Self, PathError> {
-        let (local_dir, task_path) = split_at_anchor(text);
-        validate_task_path(text, &task_path)?;
-        let local_path = if local_dir.is_empty() { task_path.clone() } else { [local_dir, b"/", &task_path].concat() };
-        Ok(Self { prefix_len: local_path.len() - task_path.len(), local_path, is_glob, destination: None })
+        let (local_dir, path) = split_at_anchor(text);
+        validate(text, &path)?;
+        let local_path = if local_dir.is_empty() { path.clone() } else { [local_dir, b"/", &path].concat() };
+        Ok(Self { prefix_len: local_path.len() - path.len(), local_path, is_glob, ..Self::default() })
     }
 
     /// Parses an input that all tasks share. Unlike other inputs, it may have an empty task path (`.` or `DIR/./`), in
@@ -85,15 +98,17 @@ impl DeclaredInput {
             return Self::new(text, is_glob);
         }
         let local_path = if local_dir.is_empty() { b".".to_vec() } else { local_dir.to_vec() };
-        Ok(Self { prefix_len: local_path.len(), local_path, is_glob: false, destination: None })
+        Ok(Self { prefix_len: local_path.len(), local_path, ..Self::default() })
     }
 
     /// Creates an input for a file at any local path, even an absolute one or one that contains `..`.
     ///
-    /// If the path cannot be mapped into the task directory, its last component becomes the task path. Fails if the
+    /// If the path is outside the project and has no anchor, its last component becomes the task path. Fails if the
     /// path does not end in a file name.
     pub fn from_any_path(text: &[u8]) -> Result<Self, PathError> {
-        if let Ok(input) = Self::new(text, false) {
+        if let Ok(input) = Self::new(text, false)
+            && !input.is_mirrored()
+        {
             return Ok(input);
         }
         let path = Path::new(OsStr::from_bytes(text));
@@ -104,25 +119,31 @@ impl DeclaredInput {
     }
 
     /// Returns the input's path in the task directory. The input must not be a glob pattern.
-    pub fn task_path(&self) -> &[u8] {
-        self.destination.as_deref().unwrap_or(&self.local_path[self.prefix_len..])
+    pub fn task_path(&self) -> Cow<'_, [u8]> {
+        self.destination.as_deref().map_or_else(|| task_path_of(&self.local_path, self.prefix_len), Cow::Borrowed)
+    }
+
+    /// Returns `true` if the input is outside the project, and has no anchor.
+    pub fn is_mirrored(&self) -> bool {
+        self.prefix_len == 0 && outside::is_outside(&self.local_path)
     }
 }
 
 impl DeclaredOutput {
-    /// Parses a declared output. Fails if its task path would be outside the task directory.
+    /// Parses a declared output. Fails if it has no place in the task directory.
     pub fn new(text: &[u8], is_glob: bool) -> Result<Self, PathError> {
-        let (local_dir, task_path) = split_at_anchor(text);
-        validate_task_path(text, &task_path)?;
+        let (local_dir, path) = split_at_anchor(text);
+        validate(text, &path)?;
         let local_dir = if is_glob { unescape_glob(local_dir) } else { local_dir.to_vec() };
         let local_dir = PathBuf::from(OsStr::from_bytes(&local_dir));
-        Ok(Self { pattern: OutputPattern { text: task_path, is_glob }, local_dir })
+        let pattern = OutputPattern { text: outside::to_task_path(&path).into_owned(), is_glob };
+        Ok(Self { pattern, local_dir, is_optional: false })
     }
 
     /// Returns an output that matches every file in the task directory. This is the default for a `--sync` job that
     /// declares no outputs.
     pub fn all_files() -> Self {
-        Self { pattern: OutputPattern::everything(), local_dir: PathBuf::new() }
+        Self { pattern: OutputPattern::everything(), local_dir: PathBuf::new(), is_optional: false }
     }
 
     /// Returns the local path that the user declared. For a glob pattern, returns the directory before the first
@@ -136,12 +157,45 @@ impl DeclaredOutput {
     pub fn local_pattern(&self) -> Vec<u8> {
         let OutputPattern { text, is_glob } = &self.pattern;
         let escaped_dir = escape_glob(path_to_bytes(&self.local_path(b"")));
-        [escaped_dir, if *is_glob { text.clone() } else { escape_glob(text) }].concat()
+        let text = if escaped_dir.is_empty() { outside::to_local_path(text) } else { Cow::Borrowed(&text[..]) };
+        [escaped_dir, if *is_glob { text.into_owned() } else { escape_glob(&text) }].concat()
     }
 
     /// Maps a path in the task directory to its local destination.
     pub fn local_path(&self, task_path: &[u8]) -> PathBuf {
-        self.local_dir.join(Path::new(OsStr::from_bytes(task_path)))
+        if self.local_dir.as_os_str().is_empty() {
+            path_from_bytes(&outside::to_local_path(task_path)).to_owned()
+        } else {
+            self.local_dir.join(path_from_bytes(task_path))
+        }
+    }
+
+    /// Returns the number of bytes that precede the anchor in the output's local paths.
+    pub fn prefix_len(&self) -> u32 {
+        self.local_dir.join("").as_os_str().len() as u32
+    }
+}
+
+/// Returns the task path of a local path whose first `prefix_len` bytes came before the anchor.
+pub fn task_path_of(local_path: &[u8], prefix_len: usize) -> Cow<'_, [u8]> {
+    if prefix_len == 0 {
+        outside::to_task_path(local_path)
+    } else {
+        Cow::Borrowed(&local_path[prefix_len.min(local_path.len())..])
+    }
+}
+
+/// Returns the text that declares a local path whose first `prefix_len` bytes come before the anchor.
+pub(crate) fn declaration_of(local_path: &[u8], prefix_len: usize) -> Vec<u8> {
+    let (local_dir, rest) = local_path.split_at(prefix_len);
+    if outside::is_outside(rest) { rest.to_vec() } else { [local_dir, b"./", rest].concat() }
+}
+
+/// Parses a path that must be inside the task directory, such as the destination of a renamed input.
+pub fn parse_task_path(text: &[u8]) -> Result<Vec<u8>, PathError> {
+    match DeclaredInput::new(text, false) {
+        Ok(input) if !input.is_mirrored() && input.prefix_len == 0 => Ok(input.local_path),
+        _ => Err(PathError::NotInTaskDir(printable_path(text))),
     }
 }
 
@@ -166,7 +220,8 @@ fn split_at_anchor(text: &[u8]) -> (&[u8], Vec<u8>) {
     let (local_dir, task_path) = match anchor_offset {
         Some(0) => (&b"/."[..], &text[ANCHOR.len()..]),
         Some(offset) => (&text[..offset], &text[offset + ANCHOR.len()..]),
-        None => (&b""[..], text),
+        // A task may have listed its copies of files, and the list may have become another job's values.
+        None => return (b"", outside::to_local_path(&normalize(text)).into_owned()),
     };
     (local_dir, normalize(task_path))
 }
@@ -177,7 +232,7 @@ pub fn contains_slash_dot_slash(text: &[u8]) -> bool {
 }
 
 /// Removes empty and `.` components from a path.
-fn normalize(task_path: &[u8]) -> Vec<u8> {
+pub(crate) fn normalize(task_path: &[u8]) -> Vec<u8> {
     let is_absolute = task_path.starts_with(b"/");
     let components =
         task_path.split(|byte| *byte == b'/').filter(|component| !component.is_empty() && *component != b".");
@@ -185,9 +240,11 @@ fn normalize(task_path: &[u8]) -> Vec<u8> {
     if is_absolute { [b"/", &normalized[..]].concat() } else { normalized }
 }
 
-/// Checks that `task_path` stays inside the task directory. Errors quote `text`, the original declaration.
-fn validate_task_path(text: &[u8], task_path: &[u8]) -> Result<(), PathError> {
-    if is_safe_relative_path(task_path) {
+/// Checks that the normalized `path` has a place in the task directory. Errors quote `text`, the original declaration.
+fn validate(text: &[u8], path: &[u8]) -> Result<(), PathError> {
+    let has_anchor = contains_slash_dot_slash(text);
+    let task_path = if has_anchor { Cow::Borrowed(path) } else { outside::to_task_path(path) };
+    if is_safe_relative_path(&task_path) && path != b"/" {
         return Ok(());
     }
     let display_path = printable_path(text);
@@ -195,13 +252,10 @@ fn validate_task_path(text: &[u8], task_path: &[u8]) -> Result<(), PathError> {
         task_path.split(|byte| *byte == b'/').any(|component| component == b"..") && !task_path.starts_with(b"../");
     Err(match text {
         b"" => PathError::Empty,
-        _ if task_path.is_empty() => PathError::EntireDirectory(display_path),
+        _ if path.is_empty() => PathError::EntireDirectory(display_path),
         _ if has_inner_parent_component => PathError::ParentComponent(display_path),
-        _ if contains_slash_dot_slash(text) => PathError::OutsideAnchor(display_path),
-        _ => {
-            let (parent, name) = display_path.rsplit_once('/').unwrap_or((".", &display_path));
-            PathError::OutsideCurrentDir { suggestion: format!("{parent}/./{name}"), path: display_path }
-        }
+        _ if has_anchor => PathError::OutsideAnchor(display_path),
+        _ => PathError::NoFileName(display_path),
     })
 }
 
@@ -276,13 +330,19 @@ mod tests {
     }
 
     #[test]
-    fn paths_outside_task_directory_are_rejected_with_hint() {
-        assert_eq!(
-            DeclaredInput::new(b"/data/a.mov", NOT_GLOB).unwrap_err().to_string(),
-            "'/data/a.mov' is outside the current directory: insert '/./' before the part of the path to recreate in \
-             the task directory, as in /data/./a.mov"
-        );
-        assert!(DeclaredInput::new(b"../a", NOT_GLOB).unwrap_err().to_string().contains(".././a"));
+    fn outside_path_is_mirrored_unless_it_is_only_read_by_titan() {
+        let output = DeclaredOutput::new(b"/out//a*", /* is_glob */ true).unwrap();
+        assert_eq!(output.pattern.text, b".titan-outside/root/out/a*");
+        assert_eq!((output.local_pattern(), output.declared_path()), (b"/out/a*".to_vec(), PathBuf::from("/out")));
+        assert_eq!(&*DeclaredInput::new(b"../a", NOT_GLOB).unwrap().task_path(), b".titan-outside/parent-1/a");
+        assert_eq!(&*DeclaredInput::from_any_path(b"/data/a").unwrap().task_path(), b"a");
+    }
+
+    #[test]
+    fn paths_without_a_place_in_the_task_directory_are_rejected() {
+        for text in ["/", "/data/../a", "../a/../b"] {
+            assert!(DeclaredInput::new(text.as_bytes(), NOT_GLOB).is_err(), "{text}");
+        }
         assert!(
             DeclaredInput::new(b"/data/./../a", NOT_GLOB).unwrap_err().to_string().contains("the part after '/./'")
         );

@@ -7,7 +7,7 @@ use std::path::Path;
 use serde_json::Value;
 use titan_tests::test_env::TestEnv;
 
-use super::scenario::{FileScenario, ScenarioMode, ScenarioTask};
+use super::scenario::{FileScenario, Location, ScenarioMode, ScenarioTask};
 use super::tree::{self, FileTree};
 
 /// The observable results of running a scenario with titan.
@@ -32,6 +32,12 @@ fn run_sh_checked(env: &TestEnv, script: &str) {
     assert!(output.status.success(), "{script}: {output:?}");
 }
 
+/// Reads a directory that has copies of files, without the directories that stand for `p` if that is outside the project.
+fn read_files_of_p(dir: &Path) -> FileTree {
+    let strip = |path: String| path.split_once("/p/").map_or_else(|| path.clone(), |(_, rest)| rest.to_owned());
+    tree::read(dir).into_iter().map(|(path, node)| (strip(path), node)).collect()
+}
+
 impl<'a> ScenarioRun<'a> {
     /// Creates the project in the directory `p` and runs the batch, with its task directories in `scratch_dir`.
     ///
@@ -45,10 +51,16 @@ impl<'a> ScenarioRun<'a> {
         run_sh_checked(
             env,
             &format!(
-                "set -e; rm -rf p c; mkdir p c; cd p; {setup_script} cp -a . ../c/sent; cd ../c/sent; {remove_excluded_files}; rm -rf .git"
+                "set -e; rm -rf p c empty; mkdir p c empty; cd p; {setup_script} cp -a . ../c/sent; cd ../c/sent; {remove_excluded_files}; rm -rf .git"
             ),
         );
-        env.write("c/b.toml", format!("base = '../p'\n{}", scenario.batch_file));
+        let (base, spelling) = match scenario.location {
+            Location::Project(spelling) => ("p", spelling),
+            Location::Outside(spelling) => ("empty", spelling),
+        };
+        let spelling = spelling.replace("$TOP/p", env.path("p").to_str().unwrap());
+        env.write("c/b.toml", format!("base = '../{base}'\n[vars]\np = '{spelling}'\n{}", scenario.batch_file));
+        env.write("c/sheet.csv", &scenario.sheet);
         for (task_id, task) in scenario.tasks.iter().enumerate() {
             env.write(
                 &format!("c/{}.sh", task.name()),
@@ -72,18 +84,26 @@ impl<'a> ScenarioRun<'a> {
             }
         };
         assert_eq!(output.exit_code, 0, "{scenario}\n{}", output.stderr);
+        assert_eq!(tree::read(&env.path("empty")), FileTree::new(), "{scenario}");
         let stderr_text_after = |marker: &str| output.stderr.lines().find_map(|line| Some(line.split_once(marker)?.1));
         let fetch_report = stderr_text_after("download with: titan ")
             .map(|fetch_args| run_titan(&format!("{fetch_args} --json")).assert_exit_code(0).single_json_object());
         Self {
             env,
             fetch_report: fetch_report.unwrap_or_default(),
-            summary: output.json_lines().pop().unwrap(),
+            summary: output
+                .stdout_text()
+                .lines()
+                .last()
+                .unwrap()
+                .replace(&format!("\"{spelling}/"), "\"")
+                .parse()
+                .unwrap(),
             initial_project,
             final_project: tree::read(&env.path("p")),
             expected_uploads: tree::read(&env.path("c/sent")),
             backups: stderr_text_after("the previous versions are in ")
-                .map(|backup_dir| tree::read(Path::new(backup_dir)))
+                .map(|backup_dir| read_files_of_p(Path::new(backup_dir)))
                 .unwrap_or_default(),
             stderr: output.stderr,
         }
@@ -106,7 +126,7 @@ impl<'a> ScenarioRun<'a> {
         let fetch_dir_name = self.fetch_report["tasks"]
             .as_array()
             .and_then(|tasks| tasks.iter().find(matches_task)?["directory"].as_str());
-        fetch_dir_name.map(|name| tree::read(&self.env.path("c").join(name))).unwrap_or_default()
+        fetch_dir_name.map(|name| read_files_of_p(&self.env.path("c").join(name))).unwrap_or_default()
     }
 
     /// Runs tasks sequentially with `sh` in a copy of the uploaded files, and returns the resulting tree.

@@ -20,6 +20,8 @@ const SYMLINK_ALIASES: [(&str, &str); 2] = [("w/link", "w/a"), ("w/alias/e", "w/
 pub(super) const DATABASE_FILES: [&str; 2] = ["w/x.db", "w/x.db-wal"];
 /// A symlink that tasks create or point to a new target.
 const LATEST_SYMLINK: &str = "w/latest";
+/// A file that no task changes, and that no output matches.
+const CONSTANT_FILE: &str = "w/Constant";
 /// A directory that never contains files.
 const EMPTY_DIR: &str = "w/empty";
 
@@ -36,10 +38,22 @@ pub(super) enum ScenarioMode {
     Detached,
 }
 
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Location {
+    /// The directory is the batch's base.
+    Project(&'static str),
+    /// The batch's base is an empty directory beside it.
+    Outside(&'static str),
+}
+
 pub(super) struct FileScenario {
     pub(super) mode: ScenarioMode,
     /// Whether the jobs use `sync = true`. Otherwise they declare the directory `w` as their shared input and output.
     pub(super) is_synced: bool,
+    /// How the batch file names the directory `p` that has the files. `$TOP` is the directory around that.
+    pub(super) location: Location,
+    /// The table of the jobs. The cells of its column `extra` name an optional input.
+    pub(super) sheet: String,
     /// Shell script that creates the project.
     pub(super) setup_script: String,
     /// Contents of the batch file.
@@ -72,13 +86,18 @@ impl ScenarioTask {
 impl FileScenario {
     pub(super) fn generate(seed: u64) -> Self {
         let rng = &mut SeededRng::new(seed);
-        let is_synced = rng.percent_chance(80);
+        let is_synced = rng.percent_chance(65);
         // A conflict on a declared output fails the task, so only synced scenarios may have conflicts.
         let allows_conflicts = is_synced && rng.percent_chance(55);
-        let file_keys = if is_synced { "sync = true" } else { "shared_inputs = ['w']\noutputs = ['w/*']" };
+        let mut locations = vec![Location::Project("."), Location::Project("$TOP/p")];
+        if !is_synced {
+            locations.extend([Location::Outside("../p"), Location::Outside("$TOP/p")].repeat(2));
+        }
         let mut scenario = Self {
             mode: ScenarioMode::Local,
             is_synced,
+            location: rng.pick(&locations),
+            sheet: "n,extra\n".to_owned(),
             setup_script: generate_setup_script(rng),
             batch_file: String::new(),
             tasks: Vec::new(),
@@ -88,6 +107,9 @@ impl FileScenario {
             [&selected_files[..], if is_synced && rng.percent_chance(40) { &CACHE_FILES } else { &[] }].concat();
         let job_count = rng.between(2, 4) as usize;
         let tasks_per_job = rng.between(1, 2) as usize;
+        for n in 1..=tasks_per_job {
+            writeln!(scenario.sheet, "{n},{}", rng.pick(&["", "absent", CONSTANT_FILE])).unwrap();
+        }
         for job_index in 0..job_count {
             // Each earlier job is either no dependency, a dependency on all of its tasks, or a per-task dependency.
             let dependencies: Vec<(usize, bool)> = (0..job_index)
@@ -99,11 +121,20 @@ impl FileScenario {
                 .collect::<Vec<_>>()
                 .join(", ");
             let job_keys = format!(
-                "name = 'j{job_index}'\narray = {{ n = {{ range = [1, {tasks_per_job}] }} }}\nafter = [{after_entries}]"
+                "name = 'j{job_index}'\narray = {{ row = {{ table = '../c/sheet.csv' }} }}\nafter = [{after_entries}]\n\
+                 inputs = [{{ path = '{{p}}/{{extra}}', optional = true }}]"
             );
+            let file_keys = if is_synced {
+                "sync = true".to_owned()
+            } else {
+                let optional_output = format!("{{ path = '{{p}}/w/optional-j{job_index}-{{n}}', optional = true }}");
+                format!("shared_inputs = ['{{p}}/w']\noutputs = [{optional_output}, '{{p}}/w/[!C]*']")
+            };
+            // In a copy of the project, only a declared path is known to be a local one.
+            let enter = if is_synced { "" } else { "cd {p}; " };
             writeln!(
                 scenario.batch_file,
-                "[[job]]\n{job_keys}\n{file_keys}\nshell = '. $CONTROL/j{job_index}-{{n}}.sh'"
+                "[[job]]\n{job_keys}\n{file_keys}\nshell = '{enter}. $CONTROL/j{job_index}-{{n}}.sh'"
             )
             .unwrap();
             for index in 0..tasks_per_job {
@@ -128,6 +159,9 @@ impl FileScenario {
                         task.read_paths.extend(operation.read_paths);
                         task.written_paths.extend(operation.written_paths);
                     }
+                }
+                if rng.percent_chance(30) {
+                    writeln!(task.script, "echo text > w/optional-{}", task.name()).unwrap();
                 }
                 scenario.tasks.push(task);
             }
@@ -172,6 +206,7 @@ fn generate_setup_script(rng: &mut SeededRng) -> String {
     let mut script =
         "mkdir -p w/sub w/out; printf '*.log\\nout/\\n*.{txt,db}\\n' > .gitignore; ln -s a w/link; ln -s sub w/alias\n"
             .to_owned();
+    writeln!(script, "echo constant > {CONSTANT_FILE}").unwrap();
     let mut tracked_files = ".gitignore".to_owned();
     for file in FILES.iter().filter(|file| !file.contains("new")) {
         if rng.percent_chance(65) {
@@ -252,7 +287,11 @@ fn generate_operation(rng: &mut SeededRng, files: &[&'static str], tag: &str, is
 
 impl fmt::Display for FileScenario {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:?}, synced: {}\n{}", self.mode, self.is_synced, self.setup_script)?;
+        write!(
+            f,
+            "{:?}, {:?}, synced: {}\n{}{}",
+            self.mode, self.location, self.is_synced, self.sheet, self.setup_script
+        )?;
         self.tasks.iter().try_for_each(|task| {
             let predecessor_names: Vec<String> =
                 task.predecessors.iter().map(|task_id| self.tasks[*task_id].name()).collect();

@@ -1,7 +1,8 @@
 //! Writes a project's jobs as a batch file.
 //!
 //! A task's label, such as `align-ant-p`, consists of its job and key columns, so it survives a reordering of the rows.
-//! Each task logs its label, and writes the distinct lines of everything that it reads to `out/JOB/LABEL`.
+//! Each task logs its label, and writes the distinct lines of everything that it reads to `out/JOB/LABEL`. If its row has
+//! a file in the column `mates`, it also copies that to the optional output `out/JOB/LABEL.mates`.
 
 use std::path::Path;
 
@@ -77,11 +78,16 @@ fn after(job: &Job) -> Vec<String> {
 fn inputs(project: &Project, job: &Job) -> Vec<String> {
     let mut entries = Vec::new();
     let mut paths = Vec::new();
+    entries.extend(job.rows.is_sheet().then(|| optional("{mates}")));
     for dependency in &job.dependencies {
         match dependency.transfer {
             Transfer::Nothing => {}
             Transfer::AllOutputs => entries.extend(job_reference(dependency.job, &dependency.join)),
-            Transfer::NamedOutput => paths.push(main_output(project.job(dependency.job))),
+            Transfer::NamedOutput => {
+                let path = main_output(project.job(dependency.job));
+                entries.extend((job.sync == SyncMode::Off).then(|| optional(&format!("{path}.mates"))));
+                paths.push(path);
+            }
             Transfer::Part => paths.push("{part}".to_owned()),
         }
     }
@@ -103,7 +109,12 @@ fn outputs(job: &Job) -> Vec<String> {
         paths.push(if is_directory { "out/parts".to_owned() } else { format!("out/parts/{label}.*") });
         paths.extend([format!("out/{label}.txt"), format!("out/{label}.csv")]);
     }
-    paths.iter().map(|path| format!("'{path}'")).collect()
+    let mates = job.rows.is_sheet().then(|| optional(&format!("{}.mates", main_output(job))));
+    paths.iter().map(|path| format!("'{path}'")).chain(mates).collect()
+}
+
+fn optional(path: &str) -> String {
+    format!("{{ path = '{path}', optional = true }}")
 }
 
 /// Returns the commands that print everything that a task reads.
@@ -123,7 +134,9 @@ fn read_commands(project: &Project, job: &Job, project_dir: &Path) -> Vec<String
     commands.extend(job.dependencies.iter().filter_map(|dependency| match dependency.transfer {
         Transfer::Nothing => None,
         Transfer::AllOutputs => (job.sync != SyncMode::WholeProject).then(|| format!("cat out/{}/*", dependency.job)),
-        Transfer::NamedOutput => Some(format!("cat {}", main_output(project.job(dependency.job)))),
+        Transfer::NamedOutput => {
+            Some(format!("cat {0}; test ! -e {0}.mates || cat {0}.mates", main_output(project.job(dependency.job))))
+        }
         Transfer::Part => Some("cat {part}".to_owned()),
     }));
     commands
@@ -140,6 +153,9 @@ fn script(project: &Project, job: &Job, project_dir: &Path, control_dir: &Path, 
     }
     let filter = if job.drops_digits { ";s/[0-9]//g" } else { "" };
     commands.push(format!("({reads}) | sed 's/^/{} /{filter}' | LC_ALL=C sort -u > {}", job.name, main_output(job)));
+    if job.rows.is_sheet() {
+        commands.push(format!("if test -e {{mates}}; then cat {{mates}} > {}.mates; fi", main_output(job)));
+    }
     if job.name == CUT {
         let part = format!("out/parts/{label}.$name");
         commands.push(format!("mkdir -p out/parts && echo part,kind > out/{label}.csv"));

@@ -6,7 +6,7 @@ use titan_random::SeededRng;
 
 use super::model;
 use super::pipeline::{CUT, Rows, random_index};
-use super::project::{COHORTS, Failure, PART_NAMES, Project};
+use super::project::{COHORTS, Failure, MATES, PART_NAMES, Project};
 use super::run::Workspace;
 
 /// Makes one edit, and returns its description.
@@ -50,7 +50,7 @@ fn edit_sheet(rng: &mut SeededRng, project: &mut Project) -> Option<String> {
     let sheet = &mut project.sheet;
     let index = random_index(rng, sheet);
     let reads = sheet[index]["reads"].clone();
-    match rng.between(0, 3) {
+    match rng.between(0, 5) {
         0 => project.add_row(rng).map(|reads| format!("add the row of {reads}")),
         1 if sheet.len() > 1 => {
             sheet.remove(index);
@@ -59,6 +59,11 @@ fn edit_sheet(rng: &mut SeededRng, project: &mut Project) -> Option<String> {
         2 if index > 0 => {
             sheet.swap(0, index);
             Some(format!("swap the row of {reads} with the first"))
+        }
+        3 | 4 => {
+            let mates = rng.pick(&MATES);
+            sheet[index].insert("mates", mates.to_owned());
+            Some(format!("change the mates of {reads} to '{mates}'"))
         }
         _ => {
             let (column, values) = rng.pick(&[("cohort", COHORTS), ("dose", ["1", "2"])]);

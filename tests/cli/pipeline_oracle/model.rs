@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::pipeline::{CUT, Dependency, Job, JobName, Join, Rows, ScriptUse, SyncMode, Transfer};
-use super::project::{Failure, Files, Project, Row};
+use super::project::{Failure, Files, PARENT_DIR, Project, Row};
 
 /// The tasks of a batch, by label. A job has none if a failure leaves its rows unknown.
 pub(super) type Tasks = BTreeMap<String, Task>;
@@ -61,6 +61,11 @@ fn label(job: &Job, row: &Row) -> String {
 
 fn main_output(job: &Job, row: &Row) -> String {
     format!("out/{}/{}", job.name, label(job, row))
+}
+
+/// Returns the path of the row's optional input, relative to the project.
+fn mates_path(row: &Row) -> Option<String> {
+    row.get("mates").map(|cell| cell.replace(PARENT_DIR, ".."))
 }
 
 struct Model<'a> {
@@ -147,6 +152,7 @@ impl Model<'_> {
             let files = self.given_files(job, &task);
             task.outputs = self.outputs(job, &task.row, &files);
             let mut settings = self.echoed_lines(job, &task.row);
+            settings.extend(task.row.get("mates").cloned());
             settings.push(format!("MODE={}", self.project.variable("MODE")));
             settings.extend(job.dependencies.iter().filter_map(|dependency| self.named_path(dependency, &task.row)));
             settings.extend((job.script == Some(ScriptUse::AbsolutePath)).then(|| self.project.is_moved.to_string()));
@@ -173,19 +179,24 @@ impl Model<'_> {
 
     fn given_files(&self, job: &Job, task: &Task) -> Files {
         let mut files = self.sources.clone();
+        let mates = mates_path(&task.row);
+        files.retain(|path, _| !path.starts_with("../") || mates.as_ref() == Some(path));
         if job.sync != SyncMode::Off {
             files.extend(task.ancestors.iter().flat_map(|label| self.tasks[label].outputs.clone()));
             return files;
         }
         files.retain(|path, _| {
             task.row.get("reads") == Some(path)
+                || mates.as_ref() == Some(path)
                 || *path == job.script_path()
                 || (job.name == CUT && path == "parts.txt")
         });
         for dependency in &job.dependencies {
             let named_path = self.named_path(dependency, &task.row);
-            let is_sent =
-                |path: &String| dependency.transfer == Transfer::AllOutputs || named_path.as_ref() == Some(path);
+            let is_sent = |path: &String| {
+                dependency.transfer == Transfer::AllOutputs
+                    || named_path.as_deref() == Some(path.trim_end_matches(".mates"))
+            };
             for (_, partner) in self.partners(dependency, &task.row) {
                 files.extend(partner.outputs.clone().into_iter().filter(|(path, _)| is_sent(path)));
             }
@@ -206,7 +217,10 @@ impl Model<'_> {
         texts.extend(row.get("reads").map(|path| files[path].clone()));
         texts.extend(job.script.map(|_| files[&job.script_path()].replace("echo ", "")));
         for dependency in &job.dependencies {
-            texts.extend(self.named_path(dependency, row).map(|path| files[&path].clone()));
+            if let Some(path) = self.named_path(dependency, row) {
+                texts.push(files[&path].clone());
+                texts.extend(files.get(&format!("{path}.mates")).cloned());
+            }
             if dependency.transfer == Transfer::AllOutputs && job.sync != SyncMode::WholeProject {
                 let dir = format!("out/{}/", dependency.job);
                 texts.extend(files.iter().filter(|(path, _)| path.starts_with(&dir)).map(|(_, text)| text.clone()));
@@ -216,6 +230,9 @@ impl Model<'_> {
         let lines = texts.iter().flat_map(|text| text.lines());
         let lines: BTreeSet<_> = lines.map(|line| format!("{} {line}\n", job.name).replace(is_dropped, "")).collect();
         let mut outputs = if job.name == CUT { self.cut_outputs(&label(job, row)) } else { Files::new() };
+        if let Some(text) = mates_path(row).and_then(|path| files.get(&path)) {
+            outputs.insert(format!("{}.mates", main_output(job, row)), text.clone());
+        }
         outputs.insert(main_output(job, row), lines.into_iter().collect());
         outputs
     }

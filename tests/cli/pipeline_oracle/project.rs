@@ -11,6 +11,10 @@ pub(super) type Files = BTreeMap<String, String>;
 pub(super) type Row = BTreeMap<Column, String>;
 
 pub(super) const COHORTS: [&str; 2] = ["case", "control"];
+/// Stands for the absolute path of the directory around the project.
+pub(super) const PARENT_DIR: &str = "$PARENT";
+/// The cells of the column `mates`: none, files outside the project, and one that does not exist.
+pub(super) const MATES: [&str; 6] = ["", "", "../data/one", "$PARENT/data/one", "$PARENT/data/t w o", "../data/absent"];
 /// The first letter of a part is its `kind`.
 pub(super) const PART_NAMES: [&str; 5] = ["xa", "yb", "xc", "yd", "xe"];
 
@@ -45,7 +49,10 @@ impl Project {
         let scripts = jobs.iter().filter(|job| job.script.is_some()).map(Job::script_path);
         let mut project = Self {
             // No command names the library, so it matters only under `sync`.
-            revisions: scripts.chain(["scripts/library.sh".to_owned()]).map(|path| (path, 1)).collect(),
+            revisions: scripts
+                .chain(["scripts/library.sh", "../data/one", "../data/t w o"].map(str::to_owned))
+                .map(|path| (path, 1))
+                .collect(),
             jobs,
             sheet: Vec::new(),
             separator: rng.pick(&[",", "\t", ";"]),
@@ -69,8 +76,14 @@ impl Project {
         if self.sheet.iter().any(|row| row["reads"] == reads) {
             return None;
         }
-        let cells =
-            [("sample_id", sample), ("lane", lane), ("cohort", rng.pick(&COHORTS)), ("dose", "1"), ("reads", &reads)];
+        let cells = [
+            ("sample_id", sample),
+            ("lane", lane),
+            ("cohort", rng.pick(&COHORTS)),
+            ("dose", "1"),
+            ("reads", &reads),
+            ("mates", rng.pick(&MATES)),
+        ];
         let position = rng.between(0, self.sheet.len() as u64) as usize;
         self.sheet.insert(position, cells.map(|(column, value)| (column, value.to_owned())).into());
         self.revisions.entry(reads.clone()).or_insert(1);
@@ -122,9 +135,10 @@ impl Project {
         if let Some(Failure::CorruptInput(path)) = &self.failure {
             files.insert(path.clone(), "corrupt\n".to_owned());
         }
-        let mut sheet = "Sample ID,lane,cohort,dose,reads\n".to_owned();
+        let mut sheet = "Sample ID,lane,cohort,dose,reads,mates\n".to_owned();
         for row in &self.sheet {
-            sheet += &["sample_id", "lane", "cohort", "dose", "reads"].map(|column| row[column].as_str()).join(",");
+            sheet +=
+                &["sample_id", "lane", "cohort", "dose", "reads", "mates"].map(|column| row[column].as_str()).join(",");
             sheet.push('\n');
         }
         files.insert("samples.csv".to_owned(), sheet.replace(',', self.separator));

@@ -14,7 +14,7 @@ use titan_tests::testbed::wait_until;
 
 use super::batch_file;
 use super::pipeline::Placement;
-use super::project::{Failure, Files, Project};
+use super::project::{Failure, Files, PARENT_DIR, Project};
 use super::rerun::{Manager, Rerun};
 
 /// The observable results of one `titan batch` command.
@@ -90,6 +90,7 @@ impl Workspace {
 
     /// Writes the project, and returns the `titan batch` command and its arguments.
     pub(super) fn prepare(&self, project: &Project, options: &str) -> (Command, String) {
+        fs::create_dir_all(self.project_dir()).unwrap();
         self.write_sources(project);
         let hosts = match self.placement {
             Placement::Local => "--local -j3",
@@ -156,6 +157,7 @@ impl Workspace {
     fn write_sources(&self, project: &Project) {
         for (path, text) in project.source_files().into_iter().chain([("b.toml".to_owned(), self.batch_file(project))])
         {
+            let text = text.replace(PARENT_DIR, self.project_dir().parent().unwrap().to_str().unwrap());
             if !fs::read_to_string(self.project_dir().join(&path)).is_ok_and(|old_text| old_text == text) {
                 self.env.write(self.project_dir().join(path).to_str().unwrap(), text);
             }

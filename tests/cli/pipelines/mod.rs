@@ -3,10 +3,13 @@
 mod fan_out;
 mod named_files;
 mod old_files;
+mod optional;
+mod outside;
 mod plan;
 mod record;
 mod reuse;
 mod rows;
+mod sheets;
 mod temporary;
 
 use titan_tests::test_env::shell_hosts::write_shell_cluster;

@@ -25,6 +25,7 @@ page_tests! {
     readme: "README.md" at ssh_hosts,
     tutorial: "docs/tutorial.md" at ssh_hosts,
     control: "docs/guides/control.md" at ssh_hosts,
+    data: "docs/guides/data.md" at ssh_hosts,
     detach: "docs/guides/detach.md" at ssh_hosts,
     gnu_parallel: "docs/guides/gnu-parallel.md" at ssh_hosts,
     hosts: "docs/guides/hosts.md" at ssh_hosts,

@@ -137,7 +137,7 @@ pub(crate) fn build_jobs(scenario: &SimScenario, version: u32) -> Vec<Job> {
             }
         },
         inputs: input_specs(plan),
-        outputs: Vec::from_iter(plan.files.declares_output.then(|| numbered_path(&output_prefix(index)))),
+        outputs: Vec::from_iter(plan.files.declares_output.then(|| numbered_path(&output_prefix(index)).into())),
         sync: plan.files.syncs_project.then(ProjectSync::default),
         retry_wait: plan.retry_wait,
         retries: Some(plan.retries),
@@ -161,7 +161,7 @@ pub(crate) fn added_values(JobPlan { tasks, added_task_count, .. }: &JobPlan) ->
 }
 
 fn input_specs(JobPlan { files, .. }: &JobPlan) -> Vec<InputSpec> {
-    let task_input = files.has_input.then(|| InputSpec::Path(numbered_path(INPUT_PREFIX)));
+    let task_input = files.has_input.then(|| InputSpec::Path(numbered_path(INPUT_PREFIX).into()));
     task_input.into_iter().chain(files.input_job.map(|job| InputSpec::JobOutputs(JobId(job as u32)))).collect()
 }
 

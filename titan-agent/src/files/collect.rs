@@ -7,7 +7,7 @@ use std::{fs, io};
 use titan_blobs::archive::{ArchiveEntryError, find_entry_error, list_dir, list_recursive};
 use titan_blobs::database::{is_database, log_suffixes};
 use titan_fs::as_path;
-use titan_proto::files::{OutputPattern, has_glob, unescape_glob};
+use titan_proto::files::{OutputPattern, has_glob, outside, unescape_glob};
 
 use super::materialize::is_within;
 
@@ -46,17 +46,23 @@ impl OutputPaths {
     }
 }
 
-/// Finds the paths of all declared outputs. Fails if any output has no path that can be sent, which fails the task.
-pub(crate) fn find_outputs(task_dir: &Path, outputs: &[OutputPattern]) -> Result<OutputPaths, OutputError> {
+/// Finds the paths of all declared outputs. Fails if an output has no path that can be sent, which fails the task,
+/// unless it is absent and its index is in `optional`.
+pub(crate) fn find_outputs(
+    task_dir: &Path,
+    outputs: &[OutputPattern],
+    optional: &[u32],
+) -> Result<OutputPaths, OutputError> {
     let mut all_outputs = OutputPaths::default();
-    for output in outputs {
+    for (index, output) in (0..).zip(outputs) {
         // The leading directories of the pattern, which contain all of its matches.
         let base_dir = output.base_dir();
         if !is_within(task_dir, &task_dir.join(as_path(&base_dir))) {
             return Err(OutputError::EscapingDirectory { directory: as_path(&base_dir).to_owned() });
         }
         let OutputPaths { paths, skipped } = OutputPaths::partition(task_dir, expand_pattern(task_dir, output)?);
-        if paths.is_empty() {
+        let is_omitted = skipped.is_empty() && optional.contains(&index);
+        if paths.is_empty() && !is_omitted {
             let missing_error = || OutputError::Missing { pattern: as_path(&display_name(output)).to_owned() };
             return Err(skipped.into_iter().next().unwrap_or_else(missing_error));
         }
@@ -68,7 +74,8 @@ pub(crate) fn find_outputs(task_dir: &Path, outputs: &[OutputPattern]) -> Result
 
 /// Returns the pattern as it is shown in error messages. A glob without wildcards is unescaped.
 fn display_name(output: &OutputPattern) -> Vec<u8> {
-    if output.is_glob && !has_glob(&output.text) { unescape_glob(&output.text) } else { output.text.clone() }
+    let path = outside::to_local_path(&output.text);
+    if output.is_glob && !has_glob(&path) { unescape_glob(&path) } else { path.into_owned() }
 }
 
 /// Returns the paths that match `output`, including the contents of matching directories and the transaction logs of

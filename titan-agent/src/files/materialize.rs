@@ -44,6 +44,11 @@ impl MaterializeError {
     }
 
     pub(crate) fn into_outcome(self, host_name: &str) -> AttemptOutcome {
+        let hint = if self.is_disk_full() {
+            " (to put task directories on another disk, set 'scratch' for the host in the cluster file)"
+        } else {
+            ""
+        };
         match self {
             Self::OriginalMissing { original } => {
                 AttemptOutcome::inputs_changed(format!("input {} no longer exists", original.display()))
@@ -52,11 +57,11 @@ impl MaterializeError {
                 "input '{}' was modified after Titan had read it",
                 as_path(&path).display()
             )),
-            Self::Io { path, error } if path.is_empty() => {
-                AttemptOutcome::host_degraded(format!("cannot create a scratch directory on {host_name}: {error}"))
-            }
+            Self::Io { path, error } if path.is_empty() => AttemptOutcome::host_degraded(format!(
+                "cannot create a scratch directory on {host_name}: {error}{hint}"
+            )),
             Self::Io { path, error } => AttemptOutcome::host_degraded(format!(
-                "cannot create {} in the task directory on {host_name}: {error}",
+                "cannot create {} in the task directory on {host_name}: {error}{hint}",
                 as_path(&path).display()
             )),
         }

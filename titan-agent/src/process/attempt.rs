@@ -7,7 +7,7 @@ use std::path::Path;
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex};
 
-use titan_proto::command::{AgentPlaceholder, AttemptLimits, CommandJob, CommandTask};
+use titan_proto::command::{AgentPlaceholder, AttemptLimits, AttemptOptions, CommandJob, CommandTask};
 use titan_proto::id::{AttemptId, TaskId};
 use titan_proto::message::{AttemptOutcome, FailureCause};
 
@@ -54,6 +54,9 @@ pub(super) struct CommandAttempt {
     pub(super) slot: u32,
     pub(super) job: Arc<LoadedCommandJob>,
     pub(super) command: CommandTask,
+    pub(super) options: AttemptOptions,
+    /// The value of [`AgentPlaceholder::TaskDirPrefix`].
+    pub(super) task_dir_prefix: String,
     pub(super) inputs: StagedInputs,
     pub(super) host: Arc<HostContext>,
     /// Buffers the attempt's output and forwards it to the manager.
@@ -107,10 +110,33 @@ impl CommandAttempt {
         if let Some(replica) = &self.replica {
             replica.set_env_vars(&mut environment);
         }
+        // Python buffers a pipe, and loses the buffer if it is killed.
+        if self.options.is_unbuffered && environment.get("PYTHONUNBUFFERED").is_none() {
+            environment.set("PYTHONUNBUFFERED", "1");
+        }
         environment.set("TITAN_TASK_ID", self.command.number.to_string());
         environment.set("TITAN_ATTEMPT", self.attempt_number.to_string());
         environment.set("TITAN_SLOT", self.slot.to_string());
         Ok(environment)
+    }
+
+    /// Records the attempt's task directory, and sets the variables that refer to it.
+    pub(super) fn enter_task_dir(
+        &mut self,
+        path: &Path,
+        environment: &mut TaskEnvironment,
+    ) -> Result<(), AttemptOutcome> {
+        environment.set("PWD", path);
+        let needs_no_quotes = |text: &&str| text.chars().all(|c| c.is_alphanumeric() || "/._-+@".contains(c));
+        let plain_path = path.to_str().filter(|text| path.is_absolute() && needs_no_quotes(text));
+        self.task_dir_prefix = plain_path.map(|text| format!("{text}/")).unwrap_or_default();
+        for (name, value) in &self.command.env {
+            if value.0.placeholders.iter().any(|(_, placeholder)| *placeholder == AgentPlaceholder::TaskDirPrefix) {
+                let value = value.0.expand(|placeholder| self.resolve_placeholder(placeholder))?;
+                environment.set(OsString::from_vec(name.clone()), OsString::from_vec(value));
+            }
+        }
+        Ok(())
     }
 
     /// Builds the environment of the job's setup script, which omits the task-specific variables. The script writes its
@@ -139,6 +165,7 @@ impl CommandAttempt {
         let endpoint = self.replica.as_ref().map(|replica| &replica.endpoint);
         let value = match placeholder {
             AgentPlaceholder::Slot => Some(self.slot.to_string()),
+            AgentPlaceholder::TaskDirPrefix => Some(self.task_dir_prefix.clone()),
             AgentPlaceholder::Address => endpoint.map(|endpoint| endpoint.address.to_string()),
             AgentPlaceholder::Port(name) => endpoint.and_then(|endpoint| {
                 let (_, port) = endpoint.ports.iter().find(|(port_name, _)| port_name == name)?;

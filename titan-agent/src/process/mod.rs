@@ -53,7 +53,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use titan_proto::command::{AttemptLimits, CommandJob, CommandTask};
+use titan_proto::command::{AttemptOptions, CommandJob, CommandTask};
 use titan_proto::id::{AttemptId, JobId};
 use titan_proto::message::{AttemptOutcome, MAX_SLOTS};
 
@@ -147,13 +147,13 @@ impl CommandExecutor {
         key: AttemptKey,
         attempt_number: u32,
         command: CommandTask,
-        limits: Option<AttemptLimits>,
+        options: AttemptOptions,
         inputs: StagedInputs,
         report_start: bool,
     ) -> Result<(), AttemptOutcome> {
         let AttemptKey { task, attempt: id } = key;
         let job = self.jobs.get(&task.job).ok_or_else(|| AttemptOutcome::failed(UNKNOWN_JOB))?;
-        let job = limits.map_or_else(|| Arc::clone(job), |limits| Arc::new(job.with_limits(limits)));
+        let job = options.limits.map_or_else(|| Arc::clone(job), |limits| Arc::new(job.with_limits(limits)));
         let pool = if job.spec.service.is_some() { &self.service_pool } else { &self.task_pool };
         let reporter = AttemptReporter { attempt: id, listener: Arc::clone(&self.listener), backlog: pool.backlog() };
         let output_reporter = reporter.clone();
@@ -171,6 +171,8 @@ impl CommandExecutor {
             slot: 0,
             job,
             command,
+            options,
+            task_dir_prefix: String::new(),
             inputs,
             host: Arc::clone(&self.host),
             sink: OutputSink::new(

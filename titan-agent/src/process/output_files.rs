@@ -13,7 +13,7 @@ use titan_blobs::archive;
 use titan_fs::as_path;
 use titan_proto::capture::CaptureChannel;
 use titan_proto::files::{
-    CACHE_REQUEST_PATH, ContentSource, FileEntry, FileEntryKind, OutputPattern, is_in_git_dir, parent_dirs,
+    CACHE_REQUEST_PATH, ContentSource, FileEntry, FileEntryKind, OutputPattern, is_in_git_dir, outside, parent_dirs,
 };
 
 use super::attempt::CommandAttempt;
@@ -51,14 +51,18 @@ pub(super) fn send(
     let (workspace, changes) = task_dir.scan_changes();
     let sends_all_changes = runs_in_project_copy && *outputs == [OutputPattern::everything()];
     let OutputPaths { paths: output_paths, skipped: skip_warnings } = if sends_all_changes {
-        let output_changes = changes.writes.iter().filter(|change| change.role == ChangeRole::Output);
+        let output_changes = changes
+            .writes
+            .iter()
+            .filter(|change| change.role == ChangeRole::Output && !outside::is_mirrored(&change.path));
         OutputPaths::partition(&workspace.path, output_changes.map(|change| change.path.clone()).collect())
     } else {
-        collect::find_outputs(&workspace.path, outputs).map_err(SendOutputsError::Failed)?
+        collect::find_outputs(&workspace.path, outputs, &attempt.options.optional_outputs)
+            .map_err(SendOutputsError::Failed)?
     };
     skip_warnings.into_iter().for_each(|warning| attempt.warn(warning.to_string()));
     // The manager adds a reserved input path to request build caches, such as `target/`, for use by dependent tasks.
-    let sendable_caches = match attempt.inputs.task_inputs.iter().any(|input| input.path == CACHE_REQUEST_PATH) {
+    let mut sendable_caches = match attempt.inputs.task_inputs.iter().any(|input| input.path == CACHE_REQUEST_PATH) {
         true => {
             build_caches::select_sendable(&workspace.path, changes, &attempt.host.sent_build_cache_bytes, |message| {
                 attempt.warn(message);
@@ -66,6 +70,7 @@ pub(super) fn send(
         }
         false => BTreeMap::new(),
     };
+    sendable_caches.retain(|cache_root, _| !outside::is_mirrored(cache_root));
 
     let mut restricted_parents = find_restricted_parents(attempt, workspace, output_paths.iter());
     let mut was_stopped = false;
@@ -87,7 +92,7 @@ pub(super) fn send(
         attempt.sink.write_record_blocking(channel, bytes, &is_stop_requested).inspect_err(|_| was_stopped = true)
     };
     let is_output = |relative_path: &[u8]| match sends_all_changes {
-        true => changes.cache_roots.root_of(relative_path).is_none(),
+        true => changes.cache_roots.root_of(relative_path).is_none() && !outside::is_mirrored(relative_path),
         false => !is_in_git_dir(relative_path) && outputs.iter().any(|output| output.covers(relative_path)),
     };
     // Disposable files are caches that are cheap to rebuild, such as `__pycache__`.

@@ -137,7 +137,7 @@ fn start_command(
     resources.set_env_vars(&mut environment);
     if command::uses_scratch_dir(attempt) {
         let path = task_dir.insert(TaskDirectory::prepare(attempt, stop_pipe)?).path();
-        environment.set("PWD", path);
+        attempt.enter_task_dir(path, &mut environment)?;
         working_dir = Some(path.to_owned());
     }
     let host = &attempt.host;

@@ -178,7 +178,12 @@ fn run_script(
 fn copy_inputs(attempt: &CommandAttempt) -> Result<PathBuf, AttemptOutcome> {
     let host = &attempt.host;
     let inputs = &attempt.inputs;
-    let parent = host.scratch.ensure_dir_for_task(attempt.job.spec.project.is_some(), host.retained_store.batch_key);
+    let input_bytes = inputs.shared_inputs.as_ref().map_or(0, |shared_inputs| total_bytes(shared_inputs));
+    let parent = host.scratch.ensure_dir_for_task(
+        attempt.job.spec.project.is_some(),
+        input_bytes,
+        host.retained_store.batch_key,
+    );
     let create_result =
         parent.and_then(|parent| TaskWorkspace::create(parent.join(format!("setup-files-{}", attempt.id))));
     // The error concerns the directory itself, so its relative path is empty.

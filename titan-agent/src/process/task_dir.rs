@@ -48,14 +48,20 @@ impl TaskDirectory {
         let host = &attempt.host;
         let inputs = &attempt.inputs;
         let job = &attempt.job.spec;
-        let scratch_dir =
-            host.scratch.ensure_dir_for_task(inputs.shared_inputs.is_some(), host.retained_store.batch_key);
+        let shared_input_bytes = inputs.shared_inputs.as_ref().map_or(0, |shared_inputs| total_bytes(shared_inputs));
+        let task_input_bytes = total_bytes(&inputs.task_inputs);
+        let input_bytes = shared_input_bytes + task_input_bytes;
+        let scratch_dir = host.scratch.ensure_dir_for_task(
+            inputs.shared_inputs.is_some(),
+            input_bytes,
+            host.retained_store.batch_key,
+        );
         // Errors that concern the directory as a whole have an empty relative path.
         let scratch_dir = scratch_dir.map_err(|error| MaterializeError::io_at(b"")(error).into_outcome(&host.name))?;
         let mut request = WorkspaceRequest {
             shared_inputs: inputs.shared_inputs.as_ref(),
-            shared_input_bytes: inputs.shared_inputs.as_ref().map_or(0, |shared_inputs| total_bytes(shared_inputs)),
-            task_input_bytes: total_bytes(&inputs.task_inputs),
+            shared_input_bytes,
+            task_input_bytes,
             project: job.project,
             parent_dir: scratch_dir,
             was_disk_full: false,
@@ -64,7 +70,6 @@ impl TaskDirectory {
         // that directory.
         let is_pooled = job.service.is_none() && has_input_files(inputs);
         let evictor = &host.scratch.evictor;
-        let input_bytes = request.shared_input_bytes + request.task_input_bytes;
         let should_keep_waiting = |lacks_space: bool| {
             if lacks_space && !evictor.keep_headroom(input_bytes) {
                 attempt.warn(format!(

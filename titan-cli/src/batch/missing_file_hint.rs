@@ -13,9 +13,9 @@ use titan_project::files::output_catalog::OutputCatalog;
 use titan_project::python::LocalVenv;
 use titan_project::snapshot::list_shared_inputs;
 use titan_proto::command::TaskWorkdir;
-use titan_proto::files::parent_dirs;
+use titan_proto::files::{outside, parent_dirs};
 use titan_spec::batch::{Batch, BatchKind, Job};
-use titan_spec::paths::DeclaredInput;
+use titan_spec::paths::{DeclaredInput, path_from_bytes, printable_path};
 
 use crate::progress::failure_examples::FailureExample;
 
@@ -44,7 +44,63 @@ const NO_REPOSITORY_PHRASES: [&str; 5] = [
 
 /// Returns a hint if the task failed to find a file, directory or Python module that exists locally.
 pub(super) fn suggest(batch: &Batch, job: &Job, example: &FailureExample) -> Option<String> {
-    path_hint(batch, job, example).or_else(|| module_hint(batch, job, example))
+    outside_value_hint(batch, job, example)
+        .or_else(|| outside_neighbor_hint(batch, example))
+        .or_else(|| path_hint(batch, job, example))
+        .or_else(|| module_hint(batch, job, example))
+}
+
+/// Returns a hint if the command has missed a file next to one that the task got from outside the project.
+fn outside_neighbor_hint(batch: &Batch, example: &FailureExample) -> Option<String> {
+    let lines = example.stderr.lines().filter(|line| mentions_any(line, &NOT_FOUND_PHRASES));
+    let words = lines.flat_map(|line| line.split(is_separator)).filter(|word| outside::is_mirrored(word.as_bytes()));
+    let mut local_paths = words.map(|word| outside::to_local_path(word.as_bytes()));
+    let path = local_paths.find(|path| batch.root.join(path_from_bytes(path)).exists())?;
+    let declaration = if matches!(batch.kind, BatchKind::File(_)) { "in 'inputs'" } else { "with -i" };
+    Some(format!(
+        "the task did not find its copy of '{}': declare the file {declaration}, or use realpath before a script changes \
+         its directory, and start a new batch",
+        printable_path(&path)
+    ))
+}
+
+fn is_separator(character: char) -> bool {
+    character.is_whitespace() || "'\"‘’`:=,;()[]".contains(character)
+}
+
+/// Returns a hint if the command got a local path from the task's values, which means nothing on the host.
+fn outside_value_hint(batch: &Batch, job: &Job, example: &FailureExample) -> Option<String> {
+    if workdir(batch, job) != TaskWorkdir::Scratch {
+        return None;
+    }
+    let is_missing = |value: &str| {
+        let mut lines = example.stderr.lines().filter(|line| mentions_any(line, &NOT_FOUND_PHRASES));
+        let is_untranslated =
+            |line: &str| line.contains(value) && !line.contains(&*String::from_utf8_lossy(outside::MIRROR_DIR));
+        lines.any(is_untranslated) && batch.root.join(value).exists()
+    };
+    let values = example.values.iter().map(|value| String::from_utf8_lossy(value)).enumerate();
+    let (position, value) = values
+        .filter(|(_, value)| outside::is_outside(value.as_bytes()) || value.contains("/./"))
+        .find(|(_, value)| is_missing(value))?;
+    let declaration = match (&batch.kind, example.values.len()) {
+        (BatchKind::File(_), _) => "add its placeholder to 'inputs'".to_owned(),
+        (_, 1) => "add -i {}".to_owned(),
+        _ => format!("add -i {{{}}}", position + 1),
+    };
+    let advice = match value.split_once("/./") {
+        Some((_, task_path)) if !job.inputs.is_empty() => format!(
+            "is '{}' in the task directory, but the command got the value as it is: replace '/./' with '/' in the values",
+            printable(task_path)
+        ),
+        Some(_) => format!("was not sent to the task: replace '/./' with '/' in the values, {declaration}"),
+        None => format!("exists on this machine, but the task has no copy at that path: {declaration}"),
+    };
+    Some(format!("'{}' {advice}, and start a new batch", printable(&value)))
+}
+
+fn mentions_any(error_line: &str, phrases: &[&str]) -> bool {
+    phrases.iter().any(|phrase| error_line.to_lowercase().contains(phrase))
 }
 
 /// Returns a hint if the task failed to import a Python module that is installed in the local virtual environment.
@@ -145,14 +201,12 @@ fn not_uploaded_hint(batch: &Batch, job: &Job, path: &str) -> String {
 
 /// Returns the paths that an error message may refer to, most likely first. Each path or its parent exists locally.
 fn missing_paths(root: &Path, command: &str, error_line: &str) -> Vec<String> {
-    let mentions_any = |phrases: &[&str]| phrases.iter().any(|phrase| error_line.to_lowercase().contains(phrase));
-    if mentions_any(&NO_REPOSITORY_PHRASES) && root.join(".git").exists() {
+    if mentions_any(error_line, &NO_REPOSITORY_PHRASES) && root.join(".git").exists() {
         return vec![".git".to_owned()];
     }
-    if !mentions_any(&NOT_FOUND_PHRASES) {
+    if !mentions_any(error_line, &NOT_FOUND_PHRASES) {
         return Vec::new();
     }
-    let is_separator = |c: char| c.is_whitespace() || "'\"‘’`:=,;()[]".contains(c);
     let quoted_tokens = error_line.split(['\'', '"', '‘', '’']).skip(1).step_by(2);
     // The error may mention an argument of the command as part of a longer, absolute path.
     let mentioned_command_args = command

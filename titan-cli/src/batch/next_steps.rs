@@ -1,6 +1,9 @@
 //! The hints below the summary of a batch with failed tasks. A retry is suggested only if it can succeed.
 
+use std::collections::BTreeSet;
+
 use titan_engine::outcome::BatchOutcome;
+use titan_engine::tasks::TaskError;
 use titan_engine::tasks::command::task_files;
 use titan_engine::tasks::spec::workdir;
 use titan_lifecycle::scripts;
@@ -8,6 +11,8 @@ use titan_proto::command::TaskWorkdir;
 use titan_proto::failure::{FailureKind, FailureReason};
 use titan_proto::id::TaskId;
 use titan_spec::batch::BatchKind;
+use titan_spec::batch_file::OPTIONAL_PATH_SYNTAX;
+use titan_spec::paths::PathError;
 use titan_store::history::BatchHistory;
 
 use super::final_report::FinalReport;
@@ -35,6 +40,11 @@ impl FinalReport<'_> {
         let mut text = String::new();
         if let Some(NextStep::NewBatch(hint)) = steps.iter().find(|step| matches!(step, NextStep::NewBatch(_))) {
             text += &format!("\n  hint: {hint}");
+        }
+        for advice in
+            failures.clone().filter_map(|(task, reason)| self.suggest_setting(task, reason)).collect::<BTreeSet<_>>()
+        {
+            text += &format!("\n  hint: {advice}");
         }
         let has_run =
             |reason: &FailureReason| !matches!(reason.kind(), FailureKind::NoSuitableHost | FailureKind::Inherited);
@@ -69,6 +79,18 @@ impl FinalReport<'_> {
         text
     }
 
+    /// Returns a setting that may avoid a failure, although a retry may succeed too.
+    fn suggest_setting(&self, task: TaskId, reason: &FailureReason) -> Option<String> {
+        let TerminalPresenter { batch, progress, .. } = self.presenter;
+        let job = batch.jobs.get(task.job.0 as usize)?;
+        if reason.kind() == FailureKind::MissingOutput && matches!(batch.kind, BatchKind::File(_)) {
+            return Some(format!("if a task may leave an output out, declare it as {OPTIONAL_PATH_SYNTAX}"));
+        }
+        let has_filled_disk = progress.failure_examples.get(reason)?.stderr.contains("No space left on device");
+        let hint = "to put task directories on another disk, set 'scratch' for the host in the cluster file";
+        (has_filled_disk && workdir(batch, job) == TaskWorkdir::Scratch).then(|| hint.to_owned())
+    }
+
     fn requests_memory(&self, task: TaskId) -> bool {
         let job = self.presenter.batch.jobs.get(task.job.0 as usize).filter(|job| job.service.is_none());
         job.is_some_and(|job| job.request.memory_bytes > 0 || !job.limits.memory.is_empty())
@@ -92,8 +114,19 @@ impl FinalReport<'_> {
         }
         let example = progress.failure_examples.get(reason)?;
         let runs_in_scratch = workdir(batch, job) == TaskWorkdir::Scratch;
-        if task_files(job, &example.values, u64::from(example.task_index) + 1, runs_in_scratch).is_err() {
-            return Some("correct the path, and start a new batch".to_owned());
+        if let Err(error) = task_files(job, &example.values, u64::from(example.task_index) + 1, runs_in_scratch) {
+            return Some(match error {
+                TaskError::Path(PathError::Empty | PathError::EmptyCell(_))
+                    if matches!(batch.kind, BatchKind::File(_)) =>
+                {
+                    format!("to skip the file in such rows, write {OPTIONAL_PATH_SYNTAX}, and start a new batch")
+                }
+                TaskError::Path(PathError::UntrustedValue(_)) => {
+                    "if the path is right, start it with its directory in the batch file, as in \"/data/{file/}\""
+                        .to_owned()
+                }
+                _ => "correct the path, and start a new batch".to_owned(),
+            });
         }
         if row_limits(job, example.task_index, &example.values).is_none() {
             return Some("correct the value, and start a new batch".to_owned());

@@ -17,6 +17,7 @@ use titan_project::files::listing::InputFileKind;
 use titan_project::files::{TaskFiles, listing};
 use titan_project::python::PythonDependencies;
 use titan_project::snapshot::list_shared_inputs;
+use titan_proto::files::outside;
 use titan_spec::batch::{Batch, Job};
 use titan_spec::paths::DeclaredInput;
 
@@ -94,7 +95,8 @@ pub(super) fn print_shared_inputs(batch: &Batch, job: &Job) -> Result<(), CliErr
 
 /// Prints a task's command line, preceded by a `mkdir` for the output directories that the agent would create.
 pub(super) fn print_task(command_line: &[u8], files: &TaskFiles) -> Result<(), CliError> {
-    let output_dirs: BTreeSet<Vec<u8>> = files.outputs.iter().map(|output| output.pattern.base_dir()).collect();
+    let output_dirs: BTreeSet<Vec<u8>> =
+        files.outputs.iter().map(|output| outside::to_local_path(&output.pattern.base_dir()).into_owned()).collect();
     let output_dirs: Vec<Vec<u8>> = output_dirs.into_iter().filter(|dir| !dir.is_empty()).collect();
     let mut mkdir_prefix = Vec::new();
     if !output_dirs.is_empty() {

@@ -97,6 +97,7 @@ pub(super) fn format_notification(notification: &Notification, tally: &BatchTall
         | Notification::CheckpointSaved { .. }
         | Notification::HostWarning { .. }
         | Notification::RerunExplained { .. }
+        | Notification::RowsWarning { .. }
         | Notification::ProtocolMessage { .. } => None,
     }
 }

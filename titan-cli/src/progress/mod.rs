@@ -278,6 +278,7 @@ impl ProgressDisplay {
             Notification::HostAdded { host, .. } if self.reported_events.insert(DedupKey::HostAdded(*host)) => {
                 Some(format!("{}: added", host_name(host)))
             }
+            Notification::RowsWarning { text } => Some(format!("warning: {text}")),
             Notification::RerunExplained { text } => Some(text.clone()),
             Notification::FeedFailed { reason } => Some(format!("cannot create more tasks: {}", printable(reason))),
             Notification::StrayProcesses { host, task, names }

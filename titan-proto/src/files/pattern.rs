@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::parent_dirs;
+use super::{outside, parent_dirs};
 
 /// A path or glob that declares outputs of a task. A matching directory includes all of its contents.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -24,8 +24,11 @@ impl OutputPattern {
         parent_dirs(path).chain([path]).any(|prefix| self.matches(prefix))
     }
 
-    /// Returns true if the pattern matches the path itself.
+    /// Returns true if the pattern matches the path itself. No wildcard matches [`outside::MIRROR_DIR`].
     pub fn matches(&self, path: &[u8]) -> bool {
+        if outside::is_mirrored(path) && !outside::is_mirrored(&self.text) {
+            return false;
+        }
         if self.is_glob { fast_glob::glob_match(&self.text, path) } else { self.text == path }
     }
 

@@ -4,7 +4,9 @@
 
 use super::*;
 use crate::codec::{CodecError, MAX_MESSAGE_BYTES, decode, encode};
-use crate::command::{AgentPlaceholder, CommandArg, CommandJob, CommandTask, ProcessExit, Secret, TaskWorkdir};
+use crate::command::{
+    AgentPlaceholder, AttemptLimits, CommandArg, CommandJob, CommandTask, ProcessExit, Secret, TaskWorkdir,
+};
 use crate::files::{BlobId, ContentSource, FileEntry, FileEntryKind, FileSetId, OutputPattern};
 use crate::id::{AttemptId, Epoch, JobId, TaskId};
 use crate::service::{LivenessProbe, ServiceConfig, ServiceEndpoint, ServicePort, ServiceProbe};
@@ -145,12 +147,16 @@ fn to_agent_encoding_is_stable() {
                 attempt,
                 task,
                 attempt_count: 5,
-                payload: TaskPayload::CommandWithLimits(
+                payload: TaskPayload::CommandWithOptions(
                     Box::new(command_task()),
-                    Box::new(AttemptLimits { cpus: 1, memory_bytes: 2, timeout_ms: 3 }),
+                    Box::new(AttemptOptions {
+                        limits: Some(AttemptLimits { cpus: 1, memory_bytes: 2, timeout_ms: 3 }),
+                        optional_outputs: vec![4],
+                        is_unbuffered: true,
+                    }),
                 ),
             },
-            "02000000010000000200000003000000040000000500000003000000010000000000000001000000000000000101000000000000000200000000000000090000000000000001000000000000000100000000000000030100000000000000040000000000000000000101000000000000000502000000000000000000000007000000010000000100000002000000010000000000000001000000000000000601010100000000000000080a000000000000000100000002000000000000000300000000000000",
+            "02000000010000000200000003000000040000000500000003000000010000000000000001000000000000000101000000000000000200000000000000090000000000000001000000000000000100000000000000030100000000000000040000000000000000000101000000000000000502000000000000000000000007000000010000000100000002000000010000000000000001000000000000000601010100000000000000080a0000000000000001010000000200000000000000030000000000000001000000000000000400000001",
         ),
         (ToAgent::Recall { attempt }, "030000000100000002000000"),
         (

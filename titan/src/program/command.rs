@@ -17,6 +17,7 @@ use titan_spec::batch::{
 };
 use titan_spec::glob::ExcludePattern;
 use titan_spec::paths::DeclaredInput;
+use titan_spec::project_dir::ProjectDir;
 
 use super::runner::{BatchRunner, empty_batch};
 use super::{Batch, BatchError, Tasks, Value, program_name};
@@ -117,7 +118,7 @@ impl Command {
     /// task's working directory.
     #[must_use]
     pub fn input(mut self, path: impl AsRef<OsStr>) -> Self {
-        self.builder.job.inputs.push(InputSpec::Path(parse_template(path.as_ref())));
+        self.builder.job.inputs.push(InputSpec::Path(parse_template(path.as_ref()).into()));
         self
     }
 
@@ -125,7 +126,7 @@ impl Command {
     /// it does not create the file.
     #[must_use]
     pub fn output(mut self, path: impl AsRef<OsStr>) -> Self {
-        self.builder.job.outputs.push(parse_template(path.as_ref()));
+        self.builder.job.outputs.push(parse_template(path.as_ref()).into());
         self
     }
 
@@ -302,6 +303,7 @@ impl Command {
             }
             self.builder.job.run = RunSpec::Command(self.argv);
         }
+        self.builder.project_dir = ProjectDir::find(Path::new("."));
         Ok(self.builder.build(FrontEnd::Library)?)
     }
 

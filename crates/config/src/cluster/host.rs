@@ -6,6 +6,8 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::path::PathBuf;
 
+use titan_proto::command::SCRATCH_DIR_ENV;
+
 use super::srun_options::parse_srun_options;
 use super::{Advertise, Host, Reach, Trust, advertise};
 use crate::ValueError;
@@ -38,6 +40,7 @@ pub(super) const SCHEMA: SectionSchema = SectionSchema {
         "setup",
         "agent",
         "workdir",
+        "scratch",
         "advertise",
     ],
     aliases: &[],
@@ -63,6 +66,7 @@ pub(super) const SCHEMA: SectionSchema = SectionSchema {
         ("partition", "use slurm = \"-p NAME\""),
         ("time", "use slurm = \"-t 1h\""),
         ("cwd", "workdir"),
+        ("tmpdir", "scratch"),
         ("port", "use ssh = \"HOST:PORT\" in each [[host]]"),
         ("user", "use ssh = \"USER@HOST\" in each [[host]]"),
         ("username", "use ssh = \"USER@HOST\" in each [[host]]"),
@@ -84,7 +88,7 @@ pub(super) const SCHEMA: SectionSchema = SectionSchema {
 /// The keys of `[defaults]`.
 pub(super) const DEFAULTS_SCHEMA: SectionSchema = SectionSchema {
     name: "[defaults]",
-    keys: &["slots", "memory", "env", "setup", "workdir"],
+    keys: &["slots", "memory", "env", "setup", "workdir", "scratch"],
     aliases: &[],
     suggestions: SCHEMA.suggestions,
 };
@@ -111,6 +115,7 @@ pub(super) struct CommonHostSettings {
     env: BTreeMap<String, String>,
     setup: Option<String>,
     workdir: Option<PathBuf>,
+    scratch: Option<String>,
 }
 
 impl CommonHostSettings {
@@ -120,10 +125,22 @@ impl CommonHostSettings {
             slots: section.integer("slots", 1..=MOST_SLOTS),
             memory: section.memory("memory"),
             env: section.env_vars("env").unwrap_or_default(),
+            scratch: section.parse_with("scratch", parse_scratch),
             setup: section.parse_with("setup", |setup| check_no_nul(setup).map(|()| setup.to_owned())),
             workdir: section.path("workdir"),
         }
     }
+}
+
+fn parse_scratch(text: &str) -> Result<String, ValueError> {
+    check_no_nul(text)?;
+    if !text.starts_with('/') && !text.starts_with("~/") {
+        return Err(ValueError::new(
+            "not an absolute path",
+            "use a path on the host, such as \"/scratch/ann\" or \"~/tmp\"",
+        ));
+    }
+    Ok(text.to_owned())
 }
 
 /// Reads a `[[host]]` table, which defines one host or all hosts of a pool.
@@ -170,6 +187,8 @@ pub(super) fn read(
             Trust::reject_untrusted(section.errors(), span, &format!("setting '{key}' for the local machine"));
         }
     }
+    // A field of its own would break programs that construct `Host` with a struct literal.
+    env.extend(overrides.scratch.or_else(|| defaults.scratch.clone()).map(|dir| (SCRATCH_DIR_ENV.to_owned(), dir)));
     let mut host = Host {
         name,
         reach,

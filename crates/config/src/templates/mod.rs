@@ -8,6 +8,7 @@
 //! - this file: parsed templates and their expansion.
 //! - [`parser`]: parses the placeholders of `titan map`: `{}`, `{.}`, `{2/}`, `{#}` and so on.
 //! - [`edit`]: the additional placeholders that `--plus` enables.
+//! - [`pieces`]: an expansion that is edited before it is quoted.
 //! - [`packing`]: passes as many values to a task as fit on its command line.
 //! - `script`: the template of a shell script.
 //! - [`shell`]: quotes values for their context in a shell script.
@@ -17,6 +18,7 @@ pub mod edit;
 mod fuzz;
 pub mod packing;
 pub mod parser;
+pub mod pieces;
 mod script;
 pub mod shell;
 
@@ -120,6 +122,13 @@ impl Placeholder {
         }
     }
 
+    /// Returns `true` if the placeholder selects only empty values, and has no default to put in their place.
+    pub fn is_empty_cell(&self, values: &[Vec<u8>]) -> bool {
+        // The directory of an empty path is a dot.
+        self.selector().is_some_and(|selector| selector.select(values).iter().all(Vec::is_empty))
+            && self.expand_values(values).iter().all(|text| matches!(&text[..], b"" | b"."))
+    }
+
     /// Returns the replacement text for each selected value. The result is empty if the placeholder selects no task
     /// values.
     fn expand_values(&self, values: &[Vec<u8>]) -> Vec<Vec<u8>> {
@@ -148,6 +157,8 @@ impl Placeholder {
 
     fn from_agent_placeholder(agent_placeholder: &AgentPlaceholder) -> Self {
         match agent_placeholder {
+            // No template has this one. Without it, the path is relative to the task directory.
+            AgentPlaceholder::TaskDirPrefix => Self::Constant(Vec::new()),
             AgentPlaceholder::Slot => Self::Slot,
             AgentPlaceholder::Address => Self::Address,
             AgentPlaceholder::Port(name) => Self::Port(name.clone()),
@@ -279,33 +290,44 @@ impl Template {
     /// Expands the template into one or more arguments, depending on the [`ValueSelector`] of its first value
     /// placeholder.
     pub fn expand_args(&self, values: &[Vec<u8>], task_number: u64) -> Vec<CommandArg> {
+        self.expand_args_by(values, |template, values| template.expand(values, task_number))
+    }
+
+    /// Like [`Self::expand_args`], with `expand` to produce each argument from its template and its values.
+    pub fn expand_args_by(
+        &self,
+        values: &[Vec<u8>],
+        expand: impl Fn(&Self, &[Vec<u8>]) -> CommandArg,
+    ) -> Vec<CommandArg> {
         match (&self.segments[..], self.selectors().next()) {
             ([_], Some(ValueSelector::All)) | (_, Some(ValueSelector::Repeated)) => {
-                values.iter().map(|value| self.expand(std::slice::from_ref(value), task_number)).collect()
+                values.chunks(1).map(|value| expand(self, value)).collect()
             }
-            (_, Some(ValueSelector::Separate)) => self.expand_separate_args(values, task_number),
-            _ => vec![self.expand(values, task_number)],
+            (_, Some(ValueSelector::Separate)) => {
+                self.split_between_values(values).iter().map(|arg| expand(arg, &[])).collect()
+            }
+            _ => vec![expand(self, values)],
         }
     }
 
-    /// Expands the template, starting a new argument between consecutive values.
-    fn expand_separate_args(&self, values: &[Vec<u8>], task_number: u64) -> Vec<CommandArg> {
+    /// Substitutes the values, starting a new template between consecutive ones.
+    fn split_between_values(&self, values: &[Vec<u8>]) -> Vec<Self> {
         let mut args = Vec::new();
         let mut current_arg = Self::default();
         for segment in &self.segments {
             match segment {
                 TemplateSegment::Placeholder(placeholder) if placeholder.selector().is_some() => {
-                    for (index, text) in placeholder.expand_values(values).iter().enumerate() {
+                    for (index, text) in placeholder.expand_values(values).into_iter().enumerate() {
                         if index > 0 {
-                            args.push(std::mem::take(&mut current_arg).expand(&[], task_number));
+                            args.push(std::mem::take(&mut current_arg));
                         }
-                        current_arg.push_text(text);
+                        current_arg.push_placeholder(Placeholder::Constant(text));
                     }
                 }
                 segment => current_arg.segments.push(segment.clone()),
             }
         }
-        args.push(current_arg.expand(&[], task_number));
+        args.push(current_arg);
         args
     }
 
@@ -375,14 +397,9 @@ impl Template {
         }
     }
 
-    /// Expands the template into one path, or into one path per value for [`ValueSelector::Repeated`].
-    pub fn expand_paths(&self, values: &[Vec<u8>], task_number: u64) -> Vec<Vec<u8>> {
-        match self.selectors().next() {
-            Some(ValueSelector::Repeated) => {
-                values.chunks(1).map(|value| self.expand_path(value, task_number)).collect()
-            }
-            _ => vec![self.expand_path(values, task_number)],
-        }
+    /// Groups the values by the path that they form: all in one, or one per path for [`ValueSelector::Repeated`].
+    pub fn values_per_path<'v>(&self, values: &'v [Vec<u8>]) -> Vec<&'v [Vec<u8>]> {
+        if self.selectors().next() == Some(ValueSelector::Repeated) { values.chunks(1).collect() } else { vec![values] }
     }
 
     /// Replaces the placeholders for a task's values and number with constants.

@@ -5,6 +5,7 @@ use std::ops::Range;
 use serde::{Deserialize, Serialize};
 use titan_proto::command::CommandArg;
 
+use super::pieces::Piece;
 use super::shell::{self, QuoteContext};
 use super::{PathPart, Placeholder, Template, TemplateSegment, ValueSelector};
 
@@ -78,5 +79,10 @@ impl ShellTemplate {
     /// Expands the script, quoting each value for its context.
     pub fn expand(&self, values: &[Vec<u8>], task_number: u64) -> CommandArg {
         self.template.expand_with(values, task_number, |index, values| shell::quote(values, self.quote_contexts[index]))
+    }
+
+    /// Like [`Self::expand`], with the texts of `pieces`, which must come from the script's [template](Self::template).
+    pub fn join(&self, pieces: Vec<Piece<'_>>) -> CommandArg {
+        self.template.join_with(pieces, |index, texts| shell::quote(texts, self.quote_contexts[index]))
     }
 }

@@ -71,6 +71,9 @@ pub enum RowError {
     TooWide { column_count: usize, header_line: String, header_column_count: usize },
     #[error("the row has {}, but the header has {header_column_count}", pluralize(*column_count as u64, "column"))]
     TooShort { column_count: usize, header_column_count: usize },
+    /// The row has the wrong number of cells, and starts with `#`.
+    #[error(transparent)]
+    InComment(Box<RowError>),
     #[error("{0}: {hint}", hint = .0.hint())]
     Preamble(Preamble),
     #[error("the input is a sample sheet with sections: to read the table in its [Data] section, use --csv --header :")]

@@ -45,6 +45,9 @@ pub(super) struct TableReader {
     has_failed: bool,
     /// Whether a short row or a doubtful title is an error instead of a warning.
     is_strict: bool,
+    /// What the rows to skip start with. It does not apply to the first row, which may be a header such as `#CHROM`.
+    comment_mark: Option<Vec<u8>>,
+    has_read_row: bool,
 }
 
 impl TableReader {
@@ -60,6 +63,8 @@ impl TableReader {
             has_warned: false,
             has_failed: false,
             is_strict: false,
+            comment_mark: None,
+            has_read_row: false,
         }
     }
 
@@ -71,6 +76,27 @@ impl TableReader {
     /// Makes the reader refuse what it would otherwise warn about.
     pub(super) fn make_strict(&mut self) {
         self.is_strict = true;
+    }
+
+    /// Makes the reader skip the rows after the first that start with `mark`.
+    pub(super) fn ignore_later_rows_with(&mut self, mark: Option<&[u8]>) {
+        self.comment_mark = mark.map(<[u8]>::to_vec);
+    }
+
+    /// Skips up to `max_count` lines that start with `mark`, and the empty lines between them. Returns their number.
+    pub(super) fn skip_comments(&mut self, mark: &[u8], max_count: usize) -> Result<usize, ValuesError> {
+        let mut count = 0;
+        while count < max_count
+            && let Some((line_number, line)) = self.next_line()?
+        {
+            if is_comment(&line, mark) {
+                count += 1;
+            } else if !line.iter().all(|byte| b" \t,;".contains(byte)) {
+                self.pushed_back_lines.push_front((line_number, line));
+                break;
+            }
+        }
+        Ok(count)
     }
 
     /// Skips the first line, unless it is needed to recognize a sample sheet.
@@ -134,12 +160,16 @@ impl TableReader {
             return row.map(Some);
         }
         while let Some((line_number, line)) = self.next_line()? {
+            if self.has_read_row && self.comment_mark.as_ref().is_some_and(|mark| is_comment(&line, mark)) {
+                continue;
+            }
             let cells = self.parse_row(line_number, &line)?;
             // A `sep=` line is not data, so skip it like an empty row.
             let is_separator_directive = line_number == 1
                 && line.len() == SEPARATOR_DIRECTIVE_PREFIX.len() + 1
                 && line.starts_with(SEPARATOR_DIRECTIVE_PREFIX);
             if !is_separator_directive && cells.iter().any(|cell| !cell.trim_ascii().is_empty()) {
+                self.has_read_row = true;
                 return Ok(Some((line_number, line, cells)));
             }
         }
@@ -212,11 +242,15 @@ impl TableReader {
             }
             return Ok(Some(cells));
         };
+        let to_error = |error| {
+            let error = if line.starts_with(b"#") { RowError::InComment(Box::new(error)) } else { error };
+            self.line_reader.error_at(line_number, error)
+        };
         if self.is_strict && cells.len() < header.names().len() {
             let error = RowError::TooShort { column_count: cells.len(), header_column_count: header.names().len() };
-            return Err(self.line_reader.error_at(line_number, error));
+            return Err(to_error(error));
         }
-        let warning = header.fit_row(&mut cells).map_err(|error| self.line_reader.error_at(line_number, error))?;
+        let warning = header.fit_row(&mut cells).map_err(to_error)?;
         if let Some(warning) = warning.filter(|_| !std::mem::replace(&mut self.has_warned, true)) {
             self.line_reader.warn_at(line_number, &warning);
         }
@@ -235,6 +269,12 @@ impl Iterator for TableReader {
         self.has_failed = matches!(row, Some(Err(_)));
         row
     }
+}
+
+/// A spreadsheet puts quotes around a comment that contains the separator.
+fn is_comment(line: &[u8], mark: &[u8]) -> bool {
+    let text = line.trim_ascii_start();
+    text.strip_prefix(b"\"").unwrap_or(text).starts_with(mark)
 }
 
 /// Returns the preamble of the CSV table that starts with `prefix`, which may end in the middle of a row.

@@ -267,6 +267,8 @@ impl BatchDriver<'_> {
                     worker,
                     is_local,
                     is_own_build,
+                    // An agent that was taken over from an older release does not know the option.
+                    is_unbuffered: is_own_build && self.staging.is_line_buffered,
                     has_single_slot,
                     attempt,
                     task,

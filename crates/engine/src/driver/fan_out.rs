@@ -3,7 +3,6 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use titan_config::values::combine::ValueRow;
 use titan_manager::ManagerEvent;
 use titan_manager::journal::{JournalEntry, RowChunk};
 use titan_proto::id::JobId;
@@ -11,8 +10,9 @@ use titan_system::boxed;
 use tokio::sync::mpsc;
 
 use super::BatchDriver;
+use super::notification::Notification;
 use crate::tasks::feed::FeedEvent;
-use crate::tasks::rows::{self, FanOutError};
+use crate::tasks::rows::{self, FanOutError, NewRows};
 
 /// The reads that are in progress.
 pub(crate) struct RowReads {
@@ -41,13 +41,16 @@ impl BatchDriver<'_> {
         }));
     }
 
-    pub(super) fn on_rows_read(&mut self, job: JobId, rows: Result<Vec<ValueRow>, FanOutError>) {
+    pub(super) fn on_rows_read(&mut self, job: JobId, rows: Result<NewRows, FanOutError>) {
         self.inputs.row_reads.jobs.remove(&job);
         // The job may have been cancelled in the meantime.
         if !self.core.manager.needs_rows(job) {
             return;
         }
-        let event = rows.and_then(|rows| {
+        let event = rows.and_then(|NewRows { rows, warnings }| {
+            for text in warnings {
+                self.notify(&Notification::RowsWarning { text });
+            }
             let chunks = RowChunk::split(job, &rows);
             let event = rows::install(job, rows, &*self.job_tasks[job.0 as usize], self.staging.versions())?;
             for chunk in chunks {

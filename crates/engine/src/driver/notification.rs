@@ -73,6 +73,8 @@ pub enum Notification {
     ExecutableUploads(TransferSample),
     /// Explains why the first task of a job is not reused. Never sent by a host daemon, which reuses nothing.
     RerunExplained { text: String },
+    /// Some of the rows that were read from the outputs of a job were probably not meant as tasks.
+    RowsWarning { text: String },
 }
 
 impl Notification {
@@ -93,6 +95,7 @@ impl Notification {
     pub(super) fn from_warning(event: &TimelineEvent) -> Option<Self> {
         match event {
             TimelineEvent::Warning { host, text } => Some(Self::HostWarning { host: *host, text: text.clone() }),
+            TimelineEvent::RowsWarning { text } => Some(Self::RowsWarning { text: text.clone() }),
             TimelineEvent::StrayProcesses { host, task, program_names } => {
                 Some(Self::StrayProcesses { host: *host, task: *task, names: program_names.clone() })
             }

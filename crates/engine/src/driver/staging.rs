@@ -11,7 +11,6 @@ use std::future;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 
-use titan_config::values::combine::ValueRow;
 use titan_manager::WorkerId;
 use titan_project::files::check::OutputCheck;
 use titan_project::files::chunk::SplitCache;
@@ -21,11 +20,12 @@ use titan_project::files::provenance::ProvenanceCheck;
 use titan_project::files::{InputError, SharedVersionIndex, TaskFiles};
 use titan_project::reuse::TaskSignature;
 use titan_project::snapshot::InputSnapshot;
-use titan_proto::command::{AttemptLimits, CommandTask};
+use titan_proto::command::{AttemptLimits, AttemptOptions, CommandTask};
 use titan_proto::files::{BlobId, FileSetId};
 use titan_proto::id::{AttemptId, JobId, TaskId};
 use titan_proto::message::{TaskPayload, ToAgent};
 use titan_spec::batch::deferred::DeferredArray;
+use titan_spec::batch::output::TaskOutputMode;
 use titan_spec::batch::{Batch, BatchKind};
 use titan_spec::paths::DeclaredOutput;
 use titan_store::checkpoints::Checkpoints;
@@ -34,7 +34,7 @@ use titan_store::journal::{BatchJournal, RecoveryScope};
 use titan_system::boxed;
 use tokio::sync::{mpsc, oneshot};
 
-use crate::tasks::rows::{self, FanOutError};
+use crate::tasks::rows::{self, FanOutError, NewRows};
 use crate::tasks::{JobTasks, TaskError};
 pub(crate) use inputs::InputCaveats;
 use read_queue::ReadQueue;
@@ -44,6 +44,8 @@ pub(crate) type SharedSnapshot = Result<Arc<InputSnapshot>, Arc<InputError>>;
 /// Tracks the attempts that are being staged.
 pub(crate) struct TaskStaging {
     context: Arc<StagingContext>,
+    /// Whether the user sees each line of output at once.
+    pub(crate) is_line_buffered: bool,
     reads: ReadQueue,
     /// Attempts that have not been sent to their workers yet.
     pending: BTreeMap<AttemptId, WorkerId>,
@@ -97,6 +99,8 @@ pub(crate) struct StagingRequest {
     pub command: Box<CommandTask>,
     /// `None` if the attempt has the limits of its job.
     pub limits: Option<AttemptLimits>,
+    /// See [`AttemptOptions::is_unbuffered`].
+    pub is_unbuffered: bool,
 }
 
 /// The result of staging an attempt.
@@ -120,12 +124,16 @@ pub(crate) struct PreparedStart {
 
 impl StagingRequest {
     fn into_start(self, files: &TaskFiles, file_sets: Vec<(FileSetId, Arc<InputListing>)>) -> Box<PreparedStart> {
-        let Self { attempt, task, attempt_count, mut command, limits, .. } = self;
+        let Self { attempt, task, attempt_count, mut command, limits, is_unbuffered, .. } = self;
         command.inputs = file_sets.iter().map(|(set_id, _)| *set_id).collect();
         command.outputs = files.outputs.iter().map(|output| output.pattern.clone()).collect();
-        let payload = match limits {
-            Some(limits) => TaskPayload::CommandWithLimits(command, Box::new(limits)),
-            None => TaskPayload::Command(command),
+        let optional_outputs = (0..).zip(&files.outputs).filter(|(_, output)| output.is_optional);
+        let optional_outputs = optional_outputs.map(|(index, _)| index).collect();
+        let options = AttemptOptions { limits, optional_outputs, is_unbuffered };
+        let payload = if options == AttemptOptions::default() {
+            TaskPayload::Command(command)
+        } else {
+            TaskPayload::CommandWithOptions(command, Box::new(options))
         };
         let message = ToAgent::Start { attempt, task, attempt_count, payload };
         Box::new(PreparedStart { message, file_sets, output_check: OutputCheck::new(files) })
@@ -167,7 +175,7 @@ impl StagingContext {
     }
 
     /// Reads the rows of a job that fans out, using blocking I/O.
-    pub(crate) fn read_rows(&self, array: &DeferredArray) -> Result<Vec<ValueRow>, FanOutError> {
+    pub(crate) fn read_rows(&self, array: &DeferredArray) -> Result<NewRows, FanOutError> {
         rows::read(array, &self.committed_outputs, &self.project_root, &self.hasher.for_task())
     }
 
@@ -182,10 +190,11 @@ impl StagingContext {
 }
 
 impl TaskStaging {
-    pub(crate) fn new(context: StagingContext, directory: &BatchDir) -> Self {
+    pub(crate) fn new(context: StagingContext, batch: &Batch, directory: &BatchDir) -> Self {
         let (staged_tx, staged_rx) = mpsc::unbounded_channel();
         Self {
             context: Arc::new(context),
+            is_line_buffered: matches!(batch.output.mode, TaskOutputMode::Lines { .. }),
             reads: ReadQueue::new(Arc::clone(directory.system()), titan_platform::machine::cores().max(1)),
             pending: BTreeMap::new(),
             staged_rx,
@@ -234,7 +243,7 @@ impl TaskStaging {
     }
 
     /// Reads the rows of a job that fans out, on a blocking thread.
-    pub(crate) fn read_rows(&self, tasks: Arc<dyn JobTasks>) -> oneshot::Receiver<Result<Vec<ValueRow>, FanOutError>> {
+    pub(crate) fn read_rows(&self, tasks: Arc<dyn JobTasks>) -> oneshot::Receiver<Result<NewRows, FanOutError>> {
         let context = Arc::clone(&self.context);
         self.reads
             .run(move || context.read_rows(tasks.deferred_array().expect("only a deferred array has rows to read")))

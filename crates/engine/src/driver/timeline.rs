@@ -94,6 +94,7 @@ impl TimelineTracker {
             Notification::TaskNotCompleted(outcome) => {
                 self.record_all_attempts_wasted(now, outcome.task, WasteReason::Stopped)
             }
+            Notification::RowsWarning { text } => vec![TimelineEvent::RowsWarning { text: text.clone() }],
             Notification::FeedFailed { reason } => vec![TimelineEvent::FeedFailed { reason: reason.clone() }],
             Notification::Stopping(_) | Notification::Cancelling => {
                 self.is_stopping = true;

@@ -158,7 +158,7 @@ impl<'a> PreparedBatch<'a> {
         let job_tasks: Vec<_> = self.jobs.iter().map(|job| job.tasks.to_job_tasks()).collect();
         let service_versions = ServiceVersions::restore(self.batch, self.directory, &self.recovered, &job_tasks);
         let output_locations = OutputLocations::new(self.batch, committed_versions.clone());
-        let staging = TaskStaging::new(self.staging_context(committed_versions), self.directory);
+        let staging = TaskStaging::new(self.staging_context(committed_versions), self.batch, self.directory);
         let checkpoints = staging.checkpoints().clone();
         let config = self.manager_config();
         let is_cancelled = self.recovered.is_cancel_requested;

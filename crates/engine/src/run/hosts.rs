@@ -253,7 +253,7 @@ fn check_can_add_host(batch: &Batch, payloads: &[JobPayload], host: &Host) -> Re
     } else if batch.jobs.iter().any(|job| workdir(batch, job) != workdir(&extended_batch, job)) {
         "the batch's tasks run in the 'workdir' of their host, and this host has none"
     } else if batch.jobs.iter().any(|job| job.has_venv) {
-        "a Python environment (--venv) is installed only when a batch is started or resumed"
+        "a Python environment is installed only when a batch is started or resumed"
     } else if !payloads.iter().all(|payload| fits_in_message(payload, host.setup.as_deref())) {
         "the environment variables and the host's setup command together exceed 1 MiB"
     } else {

@@ -31,7 +31,7 @@ pub(super) fn check_jobs(batch: &Batch, jobs: &[PreparedJob]) -> Result<(), Erro
         "job '{}': the environment variables and the setup command together exceed the 1 MiB message size limit",
         oversized_spec.name
     );
-    Err(Error::usage(message).with_hint("put large data in a file, and upload the file with --base or 'inputs'"))
+    Err(Error::usage(message).with_hint("put large data in a file, and declare the file as an input"))
 }
 
 /// Rejects a job that splits an input file into chunks if that file has changed, because the chunks are stored only as
@@ -52,7 +52,7 @@ fn check_venv(batch: &Batch) -> Result<(), Error> {
     if !pod_hosts.into_iter().any(|host| venv_jobs.clone().any(|job| titan_project::python::may_run_on(job, host))) {
         return Ok(());
     }
-    let error = Error::usage("cannot install a Python environment (--venv) in Kubernetes pods");
+    let error = Error::usage("cannot install a Python environment in Kubernetes pods");
     Err(error.with_hint("use an image that contains the packages"))
 }
 

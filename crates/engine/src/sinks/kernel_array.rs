@@ -208,9 +208,7 @@ impl KernelArraySink {
 
     fn commit_run(&self, run_index: u32, RunWriter { sink, outputs }: RunWriter) -> io::Result<()> {
         sink.finish()?;
-        // Mapping an empty task path yields the local prefix that precedes the output's path in the task directory.
-        let prefix_len =
-            self.array.declared_output(run_index).map_err(io::Error::other)?.local_path(b"").as_os_str().len() as u32;
+        let prefix_len = self.array.declared_output(run_index).map_err(io::Error::other)?.prefix_len();
         let last_task = self.task_ids(run_index).last().expect("a run has at least one task");
         self.committer
             .publish_and_journal(last_task, &self.committer.commit_changes(last_task, outputs.finish(prefix_len)?)?);

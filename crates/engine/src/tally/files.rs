@@ -187,6 +187,7 @@ impl FileSummary {
         let OutputReport {
             overwritten_paths,
             contested_cache_dirs,
+            contested_inputs,
             deleted_paths,
             edited_paths,
             unwritten_paths,
@@ -212,6 +213,11 @@ impl FileSummary {
                 "several tasks changed the same files in these directories",
                 contested_cache_dirs,
                 "\n  later tasks got one version of each file, not necessarily all from the same task",
+            ),
+            (
+                "several inputs have different files for these paths in the task directory",
+                contested_inputs,
+                "\n  tasks got the file from the input that is declared last",
             ),
             ("tasks did not write these outputs, which are as they were before", unwritten_paths, ""),
             (

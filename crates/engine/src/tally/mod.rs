@@ -24,7 +24,7 @@ use titan_manager::journal::{HostTraffic, RecoveredState};
 use titan_manager::{ControlState, HostId, ManagerReport, TaskCounts, TaskOutcome};
 use titan_proto::id::{AttemptId, TaskId};
 use titan_proto::message::TransferReport;
-use titan_spec::batch::Batch;
+use titan_spec::batch::{Batch, BatchKind, Job};
 use titan_store::failures::FailureGroups;
 use titan_store::host_status::HostStatus;
 
@@ -64,6 +64,21 @@ pub struct BatchTally {
     pub running_attempts: BTreeMap<(TaskId, HostId), (AttemptId, Instant)>,
     /// The attempts that were running when their agents were lost.
     lost_attempts: BTreeSet<AttemptId>,
+    /// For each job, how the user could have declared it idempotent, if at all.
+    idempotence_options: Vec<Option<&'static str>>,
+}
+
+fn idempotence_option(batch: &Batch, job: &Job) -> Option<&'static str> {
+    if job.service.is_some() || job.rerun.is_some() || job.is_idempotent {
+        return None;
+    }
+    match batch.kind {
+        BatchKind::Kernel => None,
+        BatchKind::File(_) => Some("idempotent = true in the job"),
+        // Only the Rust API stores no host request.
+        BatchKind::Command if batch.host_request.is_none() => Some("Command::idempotent"),
+        BatchKind::Command => Some("--idempotent"),
+    }
 }
 
 impl BatchTally {
@@ -86,6 +101,7 @@ impl BatchTally {
             is_stopping: false,
             running_attempts: BTreeMap::new(),
             lost_attempts: BTreeSet::new(),
+            idempotence_options: Vec::new(),
         }
     }
 
@@ -95,6 +111,7 @@ impl BatchTally {
         for host in tally.hosts.iter_mut().filter(|host| batch.cluster.find_host(&host.name).is_none()) {
             host.state = HostStatus::Removed;
         }
+        tally.idempotence_options = batch.jobs.iter().map(|job| idempotence_option(batch, job)).collect();
         tally.restore(recovered);
         tally
     }
@@ -218,6 +235,7 @@ impl BatchTally {
             | Notification::CheckpointSaved { .. }
             | Notification::HostWarning { .. }
             | Notification::RerunExplained { .. }
+            | Notification::RowsWarning { .. }
             | Notification::ProtocolMessage { .. } => {}
         }
     }

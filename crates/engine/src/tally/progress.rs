@@ -48,13 +48,20 @@ fn replica_progress(tally: &BatchTally, manager: &Manager, naming: &TaskNaming) 
 
 /// Explains which tasks cannot be rerun until a lost host's lease expires, how long that takes, and how to avoid the
 /// wait. The lease is the time for which an agent keeps running without contact with the manager.
-fn describe_lease_wait(tally: &BatchTally, LeaseWait { hosts, task_count, remaining_time }: &LeaseWait) -> Explanation {
+fn describe_lease_wait(
+    tally: &BatchTally,
+    LeaseWait { hosts, jobs, task_count, remaining_time }: &LeaseWait,
+) -> Explanation {
     let host_names: Vec<&str> = hosts.iter().map(|host| tally.host_name(*host)).collect();
     // Only the user knows which of several hosts are dead.
     let dead_host = if let [name] = host_names[..] { quote_for_message(name.as_bytes()) } else { "HOST".to_owned() };
+    let option = jobs.iter().find_map(|job| *tally.idempotence_options.get(job.0 as usize)?);
+    let idempotence_hint = option
+        .map(|option| format!("to rerun such tasks at once, start the batch with {option}; "))
+        .unwrap_or_default();
     let text = format!(
-        "{} may still be running on {}: waiting until the host responds or its lease expires in {} (to rerun such tasks \
-         at once, start the batch with --idempotent; to wait less, lower --lease)",
+        "{} may still be running on {}: waiting until the host responds or its lease expires in {} ({idempotence_hint}to \
+         wait less, lower --lease)",
         pluralize(*task_count, "task"),
         host_names.join(", "),
         human_duration(Duration::from_secs(remaining_time.as_secs().max(1)))

@@ -11,10 +11,11 @@ use titan_project::files::chunk::{ChunkPosition, TaskChunk};
 use titan_project::files::named::NamedPaths;
 use titan_project::reuse::TaskSignature;
 use titan_proto::command::{CheckpointConfig, CommandArg, CommandTask, Secret};
+use titan_proto::files::{OutputPattern, parent_dirs};
 use titan_proto::message::TaskPayload;
 use titan_spec::batch::command_line::command_line;
 use titan_spec::batch::deferred::DeferredArray;
-use titan_spec::batch::job::expand_command;
+use titan_spec::batch::translate::TaskCommand;
 use titan_spec::batch::{InputSpec, Job, JobValues, StdinSpec, TaskArray, Workdir};
 use titan_spec::paths::{DeclaredInput, DeclaredOutput};
 use titan_store::saved_pipe;
@@ -120,14 +121,9 @@ impl CommandTasks {
 
     /// Returns the environment variables that contain placeholders. If `includes_static` is true, also returns those
     /// that contain none.
-    pub(super) fn env(
-        &self,
-        values: &[Vec<u8>],
-        number: u64,
-        includes_static: bool,
-    ) -> Vec<(Vec<u8>, Secret<CommandArg>)> {
+    pub(super) fn env(&self, command: &TaskCommand<'_>, includes_static: bool) -> Vec<(Vec<u8>, Secret<CommandArg>)> {
         let variables = self.job.env.iter().filter(|variable| includes_static || variable.value.has_placeholders());
-        variables.map(|variable| (variable.name.clone(), Secret(variable.value.expand(values, number)))).collect()
+        variables.map(|variable| (variable.name.clone(), Secret(command.value(&variable.value)))).collect()
     }
 }
 
@@ -155,15 +151,12 @@ impl JobTasks for CommandTasks {
         let unreleased_values = self.substitution_values(index);
         let number = self.number(index);
         let values = unreleased_values.as_deref().unwrap_or_default();
+        let command = TaskCommand::new(&self.job, values, number);
         TaskPayload::Command(Box::new(CommandTask {
-            args: if unreleased_values.is_some() {
-                expand_command(&self.job.run, self.job.interpreter.as_ref(), values, number)
-            } else {
-                Vec::new()
-            },
+            args: if unreleased_values.is_some() { command.args() } else { Vec::new() },
             number,
-            // Variables without placeholders are sent once, with the job.
-            env: self.env(values, number, false),
+            // Variables without placeholders are sent once, with the job, but a task may translate their paths.
+            env: self.env(&command, command.has_translated_paths()),
             workdir: self.workdir(values, number),
             stdin: self.stdin(values, number),
             inputs: Vec::new(),
@@ -234,51 +227,49 @@ impl JobTasks for CommandTasks {
 ///
 /// Fails if a value expands to an invalid path.
 pub fn task_files(job: &Job, values: &[Vec<u8>], number: u64, runs_in_scratch: bool) -> Result<TaskFiles, TaskError> {
-    let shared_inputs = if job.dependencies.is_empty() { Vec::new() } else { job.shared_inputs.clone() };
+    let has_predecessors = !job.dependencies.is_empty() || !job.omitted_paths.is_empty();
+    let shared_inputs = if has_predecessors { job.shared_inputs.clone() } else { Vec::new() };
     let mut files = TaskFiles { shared_inputs, is_synced: job.sync.is_some(), ..TaskFiles::default() };
     job.checkpoint.iter().try_for_each(|checkpoint| checkpoint.expand_path(values, number).map(drop))?;
+    job.check_row_paths(values, number)?;
     for input in &job.inputs {
         match input {
             InputSpec::JobOutputs(other_job) => files.input_jobs.push(*other_job),
             InputSpec::PartnerOutputs { dependency_index } => files.input_joins.push(*dependency_index),
-            InputSpec::PathsByKey { keys, paths } => {
-                for path in &paths[keys[number as usize - 1] as usize] {
-                    files.inputs.push(DeclaredInput::new(&path.expand_path(&[], 1), path.has_glob())?);
-                }
-            }
-            InputSpec::Path(pattern) => {
-                for path in pattern.expand_paths(values, number) {
-                    files.inputs.push(DeclaredInput::new(&path, pattern.has_glob())?);
-                }
-            }
-            InputSpec::Mapped { from, to } => {
-                let destination = DeclaredInput::new(&to.expand_text(values, number), false)?.local_path;
-                let source_input = DeclaredInput::from_any_path(&from.expand_text(values, number))?;
-                files.inputs.push(DeclaredInput { destination: Some(destination), ..source_input });
-            }
+            _ => files.inputs.extend(input.expand(values, number, &job.project_dir)?),
         }
     }
-    if let StdinSpec::File(stdin) = &job.stdin
-        && runs_in_scratch
-    {
-        let stdin = stdin.expand_text(values, number);
-        if stdin != DEV_NULL {
-            files.inputs.push(DeclaredInput::from_any_path(&stdin)?);
-        }
+    files.omitted_paths = omitted_paths(job, &files.inputs);
+    if matches!(job.stdin, StdinSpec::File(_)) && runs_in_scratch {
+        files.inputs.extend(job.stdin_input(values, number)?);
     }
     files.chunk = stdin_chunk(&job.stdin, values, number);
     if files.chunk.is_none() && job.stdin.is_chunk() {
         return Err(TaskError::UnknownChunk);
     }
     for output in &job.outputs {
-        for path in output.expand_paths(values, number) {
-            files.outputs.push(DeclaredOutput::new(&path, output.has_glob())?);
-        }
+        files.outputs.extend(output.outputs(values, number, &job.project_dir)?);
     }
     if files.is_synced && files.outputs.is_empty() {
         files.outputs.push(DeclaredOutput::all_files());
     }
     Ok(files)
+}
+
+/// Returns those of the job's omitted paths that a task could get.
+fn omitted_paths(job: &Job, inputs: &[DeclaredInput]) -> Vec<Vec<u8>> {
+    if job.has_shared_inputs() {
+        return job.omitted_paths.iter().cloned().collect();
+    }
+    let mut paths = Vec::new();
+    for input in inputs.iter().filter(|_| !job.omitted_paths.is_empty()) {
+        let pattern = OutputPattern { text: input.local_path.clone(), is_glob: input.is_glob };
+        let prefix = pattern.literal_prefix();
+        let inside = job.omitted_paths.range(prefix.to_vec()..).take_while(|path| path.starts_with(prefix));
+        let around = parent_dirs(prefix).filter_map(|dir| job.omitted_paths.get(dir));
+        paths.extend(inside.chain(around).cloned());
+    }
+    paths
 }
 
 /// Returns the part of a split file that is a task's stdin. The path of a saved pipe is relative to the batch

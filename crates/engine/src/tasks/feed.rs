@@ -6,7 +6,7 @@ use std::sync::Arc;
 use titan_config::Diagnostic;
 use titan_config::text::truncate_chars;
 use titan_config::values::ValuesError;
-use titan_config::values::combine::{ValueRow, ValueRows};
+use titan_config::values::combine::ValueRows;
 use titan_manager::journal::recovered::ValuesFingerprint;
 use titan_manager::journal::{JournalEntry, RecoveredState};
 use titan_proto::id::{JobId, TaskId};
@@ -15,7 +15,7 @@ use titan_store::journal::BatchJournal;
 use tokio::sync::mpsc;
 
 use super::command::CommandTasks;
-use super::rows::FanOutError;
+use super::rows::{FanOutError, NewRows};
 use super::table::ValueTable;
 
 /// Maximum number of tasks in a job, because task indexes have 32 bits.
@@ -35,7 +35,7 @@ pub(crate) enum FeedEvent {
     /// The program that submitted a task no longer needs it.
     TaskCancelled { task: TaskId },
     /// The rows of a job that fans out were read.
-    RowsRead { job: JobId, rows: Result<Vec<ValueRow>, FanOutError> },
+    RowsRead { job: JobId, rows: Result<NewRows, FanOutError> },
     /// No more tasks will be added to a job.
     Closed { job: JobId },
     /// An error prevents the creation of more tasks.

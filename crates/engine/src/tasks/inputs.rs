@@ -9,7 +9,7 @@ use titan_project::files::implied_dirs::ImpliedDirectories;
 use titan_project::files::view::InputView;
 use titan_project::files::{OutputVersion, SharedVersionIndex, TaskFiles, listing};
 use titan_proto::id::{JobId, TaskId};
-use titan_spec::batch::{Batch, InputSpec, Job, JobValues, StdinSpec, TaskArray};
+use titan_spec::batch::{Batch, Job, JobValues, StdinSpec, TaskArray};
 use titan_spec::order::TaskOrder;
 use titan_spec::paths::path_from_bytes;
 
@@ -139,7 +139,7 @@ impl<'a> InputCollector<'a> {
         let mut known_part = Cow::Borrowed(job);
         if job.values.is_deferred() {
             let Job { inputs, outputs, stdin, .. } = known_part.to_mut();
-            inputs.retain(|input| !matches!(input, InputSpec::Path(path) | InputSpec::Mapped { from: path, .. } if !job.values.can_expand(path)));
+            inputs.retain(|input| input.source().is_none_or(|path| job.values.can_expand(path)));
             outputs.retain(|output| job.values.can_expand(output));
             if stdin.file().is_some_and(|file| !job.values.can_expand(file)) {
                 *stdin = StdinSpec::Null;

@@ -15,9 +15,11 @@ use titan_project::files::TaskFiles;
 use titan_project::reuse::TaskSignature;
 use titan_proto::id::JobId;
 use titan_proto::message::{JobPayload, TaskPayload};
+use titan_spec::batch::PathTemplate;
 use titan_spec::batch::job::OutputTarget;
 use titan_spec::batch::{Job, JobValues, RunSpec, TaskArray};
 use titan_spec::paths::{DeclaredOutput, PathError, path_from_bytes};
+use titan_spec::project_dir::ProjectDir;
 
 use super::{JobTasks, TaskError, hash_identity};
 use crate::image_format;
@@ -56,7 +58,8 @@ pub struct KernelArray {
     array: TaskArray,
     kernel: &'static dyn Kernel,
     options: Vec<(String, Template)>,
-    output_template: Template,
+    output_template: PathTemplate,
+    project_dir: ProjectDir,
     timeout_ms: u64,
     tasks_per_run: u32,
     /// The encoded kernel parameters of the first run.
@@ -78,6 +81,7 @@ impl KernelArray {
             kernel: find_kernel(kernel).map_err(KernelJobError::at("kernel"))?,
             options: options.clone(),
             output_template: job.outputs.first().cloned().unwrap_or_default(),
+            project_dir: job.project_dir.clone(),
             timeout_ms: timeout_ms(job),
             tasks_per_run: 1,
             first_run_params: Vec::new(),
@@ -157,7 +161,7 @@ impl KernelArray {
     pub(crate) fn declared_output(&self, run_index: u32) -> Result<DeclaredOutput, PathError> {
         let values = self.array.values(run_index);
         let number = u64::from(self.array.position(run_index)) + 1;
-        DeclaredOutput::new(&self.output_template.expand_text(&values, number), false)
+        self.output_template.outputs(&values, number, &self.project_dir)?.pop().ok_or(PathError::Empty)
     }
 
     pub fn output_path(&self, run_index: u32) -> PathBuf {

@@ -16,6 +16,9 @@ use titan_spec::batch::join::JoinError;
 use super::JobTasks;
 use super::feed::{FeedError, check_task};
 
+/// Maximum number of warnings about the rows of one job, which may come from many files.
+const MAX_WARNINGS: usize = 4;
+
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum FanOutError {
     #[error("cannot create the job's tasks: {0}")]
@@ -26,20 +29,31 @@ pub(crate) enum FanOutError {
     Join(#[from] JoinError),
 }
 
+#[derive(Debug)]
+pub(crate) struct NewRows {
+    pub(crate) rows: Vec<ValueRow>,
+    /// About the rows that were probably not meant as tasks.
+    pub(crate) warnings: Vec<String>,
+}
+
 /// Reads the rows, using blocking I/O.
 pub(crate) fn read(
     array: &DeferredArray,
     versions: &SharedVersionIndex,
     root: &Path,
     hasher: &InputHasher,
-) -> Result<Vec<ValueRow>, FanOutError> {
-    let rows = array.read(&|job| Box::new(OutputTree::new(job, &versions.lock(), root, hasher)), &|job| {
-        versions.lock().order.job_name(job).to_owned()
-    })?;
+) -> Result<NewRows, FanOutError> {
+    let mut warnings = Vec::new();
+    let rows = array.read(
+        &|job| Box::new(OutputTree::new(job, &versions.lock(), root, hasher)),
+        &|job| versions.lock().order.job_name(job).to_owned(),
+        &mut warnings,
+    )?;
     for (index, row) in (0..).zip(&rows) {
         check_task(index, row).map_err(Box::new)?;
     }
-    Ok(rows)
+    warnings.truncate(MAX_WARNINGS);
+    Ok(NewRows { rows, warnings })
 }
 
 /// Gives a job its rows, and returns the event for the manager. Changes nothing if a row has no partner.

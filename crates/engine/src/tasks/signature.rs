@@ -13,9 +13,10 @@ use titan_project::reuse::TaskSignature;
 use titan_proto::command::TaskWorkdir;
 use titan_proto::files::{BlobId, escape_glob, has_glob};
 use titan_proto::id::JobId;
-use titan_spec::batch::job::expand_command;
+use titan_spec::batch::translate::TaskCommand;
 use titan_spec::batch::{Batch, Job, JobValues, RunSpec, StdinSpec, Workdir};
 use titan_spec::paths::{path_from_bytes, path_to_bytes};
+use titan_spec::project_dir::ProjectDir;
 
 use super::command::CommandTasks;
 use super::spec::{required_services, workdir};
@@ -92,8 +93,8 @@ impl Signer {
         let outputs = tasks.files(index).map(|files| files.outputs).unwrap_or_default();
         let outputs: Vec<_> =
             outputs.iter().map(|output| (&output.pattern, path_to_bytes(&output.local_dir))).collect();
-        let args = expand_command(&job.run, job.interpreter.as_ref(), &values, number);
-        let env = tasks.env(&values, number, true);
+        let command = TaskCommand::new(job, &values, number);
+        let (args, env) = (command.args(), tasks.env(&command, /* includes_static */ true));
         let (workdir, stdin) = (tasks.workdir(&values, number), tasks.stdin(&values, number));
         let variables = self.named_variables(job, args.iter().map(|arg| &arg.text).chain(&job.setup), number);
         let has_named_output = outputs.iter().any(|(pattern, _)| !pattern.is_glob);
@@ -158,11 +159,12 @@ impl Signer {
         let (values, number) = (tasks.values(index), tasks.number(index));
         let shell = job.interpreter.as_ref().map_or("sh", |interpreter| file_name(&interpreter.program));
         let as_command = |script: Vec<u8>| vec![shell.into(), b"-c".to_vec(), script];
-        let mut texts = match &job.run {
-            RunSpec::Shell(script) => as_command(script.expand(&values, number).text),
-            run => expand_command(run, None, &values, number).into_iter().map(|arg| arg.text).collect(),
-        };
-        texts.extend(job.env.iter().map(|variable| variable.value.expand_text(&values, number)));
+        let command = TaskCommand::new(job, &values, number);
+        let mut texts: Vec<Vec<u8>> = command.args().into_iter().map(|arg| arg.text).collect();
+        if let RunSpec::Shell(_) = job.run {
+            texts = as_command(texts.pop().unwrap_or_default());
+        }
+        texts.extend(job.env.iter().map(|variable| command.value(&variable.value).text));
         texts.extend(tasks.stdin(&values, number));
         let local_dir = self.has_local_host.then(|| self.root_pattern.clone());
         let workdir = match tasks.workdir(&values, number) {
@@ -171,11 +173,13 @@ impl Signer {
             None => local_dir.clone(),
         };
         let variable = |name: &[u8]| match job.env.iter().rfind(|variable| variable.name == name) {
-            Some(variable) => Some(variable.value.expand_text(&values, number)),
+            Some(variable) => Some(command.value(&variable.value).text),
             None => self.local_value(name),
         };
         let mut paths = NamedPaths { runs_in_project: self.workdir == WorkdirKind::Project, ..NamedPaths::default() };
-        for (texts, dir) in [(texts, workdir), (job.setup.clone().map(as_command).unwrap_or_default(), local_dir)] {
+        for (texts, dir) in
+            [(texts, workdir), (TaskCommand::setup_script(job).map(as_command).unwrap_or_default(), local_dir)]
+        {
             let texts: Vec<Vec<u8>> = texts.iter().map(|text| substitute_variables(text, &variable)).collect();
             if job.sync.is_none() && dir.is_none() && !texts.iter().any(|text| text.contains(&b'/')) {
                 continue;
@@ -223,9 +227,9 @@ fn file_name(path: &str) -> &str {
     path.rsplit('/').next().unwrap_or(path)
 }
 
-/// Omits the dependencies, whose IDs change if other jobs are added or left out.
+/// Omits the dependencies, whose IDs change if other jobs are added or left out, and the project's location.
 fn hash_service(service: &Job) -> BlobId {
-    hash_identity(&Job { dependencies: Vec::new(), ..service.clone() })
+    hash_identity(&Job { dependencies: Vec::new(), project_dir: ProjectDir::default(), ..service.clone() })
 }
 
 /// Returns true if a service's behavior depends only on its entry in the batch file, not on state or input files.

@@ -17,6 +17,7 @@ use titan_proto::id::JobId;
 use titan_proto::message::JobPayload;
 use titan_spec::batch::job::{KernelRun, OutputTarget};
 use titan_spec::batch::service::fixed_port_resources;
+use titan_spec::batch::translate::TaskCommand;
 use titan_spec::batch::{Batch, Job, JobValues, RunSpec, StdinSpec, ValueLists, Workdir};
 use titan_spec::paths::DeclaredInput;
 
@@ -229,7 +230,7 @@ fn setup_script(job: &Job) -> Option<Vec<u8>> {
         .flatten()
         .collect::<String>();
     (job.has_venv || job.setup.is_some())
-        .then(|| [prefix.as_bytes(), job.setup.as_deref().unwrap_or_default()].concat())
+        .then(|| [prefix.as_bytes(), &TaskCommand::setup_script(job).unwrap_or_default()].concat())
 }
 
 /// Returns true if the setup script runs in a copy of the shared inputs, which is the case if the job uses `--sync` or
@@ -237,7 +238,7 @@ fn setup_script(job: &Job) -> Option<Vec<u8>> {
 ///
 /// Any other script runs in the host's working directory, as scripts written for earlier releases expect.
 fn setup_runs_in_shared_inputs(job: &Job) -> bool {
-    let Some(setup) = &job.setup else { return false };
+    let Some(setup) = TaskCommand::setup_script(job) else { return false };
     let is_mentioned = |input: &DeclaredInput| {
         let pattern = OutputPattern { text: input.task_path().to_vec(), is_glob: input.is_glob };
         let words = setup.split(|byte| byte.is_ascii_whitespace() || b"\"'`;&|<>()=:".contains(byte));

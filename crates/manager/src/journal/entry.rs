@@ -197,6 +197,8 @@ pub enum TimelineEvent {
     RunsAgain { task: TaskId },
     /// An attempt was given a checkpoint of an earlier attempt.
     CheckpointRestored { task: TaskId, attempt: AttemptId },
+    /// Some of the rows that were read from the outputs of a job were probably not meant as tasks.
+    RowsWarning { text: String },
 }
 
 /// Why an attempt did not complete its task.
@@ -288,8 +290,12 @@ impl JournalEntry {
                 | Self::TaskReused { .. }
                 | Self::NamedFilesChecked { .. }
                 | Self::OutputsWithdrawn { .. }
-                | Self::Output(OutputNote { kind: OutputNoteKind::Absent, .. })
-        );
+                | Self::Output(OutputNote {
+                    kind: OutputNoteKind::Absent | OutputNoteKind::Caveat(OutputCaveat::ContestedInput),
+                    ..
+                })
+                | Self::Timeline { event: TimelineEvent::RowsWarning { .. }, .. }
+        ) || matches!(self, Self::FilesCommitted { files, .. } if files.iter().any(|file| file.content == CommittedContent::Omitted));
         (format >= 4 || !requires_format_4)
             && (format >= 5 || !requires_format_5)
             && (format >= 6 || !requires_format_6)

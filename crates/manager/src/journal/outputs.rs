@@ -10,6 +10,7 @@ pub struct CommittedFile {
     /// The local path, either absolute or relative to the batch's working directory.
     pub path: Vec<u8>,
     /// Length in bytes of the local prefix of `path`. The rest is the file's path within the task's scratch directory.
+    /// Since batch format 6, it is 0 for a path outside the project that the task has in its mirror directory.
     pub prefix_len: u32,
     /// The file's type and content hash.
     pub content: CommittedContent,
@@ -34,6 +35,9 @@ pub enum CommittedContent {
     Deleted,
     /// Like [`Self::UnchangedInput`], for a directory.
     UnchangedDirectory,
+    /// An optional output that the task has left out. Dependent tasks do not receive an older local file in its place.
+    /// A version written by another task takes precedence.
+    Omitted,
 }
 
 impl CommittedContent {
@@ -44,7 +48,7 @@ impl CommittedContent {
                 Some(blob)
             }
             Self::LegacySymlink => Some(BlobId::default()),
-            Self::Directory | Self::UnchangedDirectory | Self::Deleted => None,
+            Self::Directory | Self::UnchangedDirectory | Self::Deleted | Self::Omitted => None,
         }
     }
 
@@ -58,9 +62,14 @@ impl CommittedContent {
         matches!(self, Self::Directory | Self::UnchangedDirectory)
     }
 
-    /// Returns true for an input that is among the outputs although the task has not changed it.
+    /// Returns false if dependent tasks get no file at the path.
+    pub fn exists(self) -> bool {
+        !matches!(self, Self::Deleted | Self::Omitted)
+    }
+
+    /// Returns true for a path that is among the outputs although the task has not changed it.
     pub fn is_unchanged(self) -> bool {
-        matches!(self, Self::UnchangedInput(_) | Self::UnchangedSymlink(_) | Self::UnchangedDirectory)
+        matches!(self, Self::UnchangedInput(_) | Self::UnchangedSymlink(_) | Self::UnchangedDirectory | Self::Omitted)
     }
 }
 
@@ -126,8 +135,8 @@ pub enum OutputCaveat {
     Deleted,
     /// The path is a declared output, but the task only received it as an input and did not write it.
     NotWritten,
-    /// The path is the glob pattern of a declared output directory that already existed, so it may also match older
-    /// files.
+    /// The path is the glob pattern of a declared output directory that already existed, or of an optional output that
+    /// was left out, so it may also match older files.
     MayMatchOldFiles,
     /// The path is an output of an upstream task, and the user edited it before this task received it.
     Edited,
@@ -142,12 +151,14 @@ pub enum OutputCaveat {
     OldInput,
     /// Like [`Self::OldInput`], for a file that only a job without declared outputs could produce.
     PossiblyOldInput,
+    /// Several directories or globs among the task's inputs have different files for this path in the task directory.
+    ContestedInput,
 }
 
 impl OutputNoteKind {
     /// Returns true if the note is about a file that the task received. Only the manager that started it knows those.
     pub fn is_about_input(&self) -> bool {
-        use OutputCaveat::{ContestedCache, Edited, OldInput, PossiblyOldInput};
-        matches!(self, Self::Caveat(Edited | ContestedCache | OldInput | PossiblyOldInput))
+        use OutputCaveat::{ContestedCache, ContestedInput, Edited, OldInput, PossiblyOldInput};
+        matches!(self, Self::Caveat(Edited | ContestedCache | ContestedInput | OldInput | PossiblyOldInput))
     }
 }

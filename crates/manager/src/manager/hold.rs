@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use titan_proto::id::{AttemptId, TaskId};
+use titan_proto::id::{AttemptId, JobId, TaskId};
 use titan_proto::time::Timestamp;
 
 use super::Manager;
@@ -19,6 +19,8 @@ use crate::state::jobs::TaskState;
 pub struct LeaseWait {
     /// Hosts on which the tasks may still be running, in ascending order.
     pub hosts: Vec<HostId>,
+    /// The jobs of the waiting tasks.
+    pub jobs: BTreeSet<JobId>,
     /// Number of waiting tasks.
     pub task_count: u64,
     /// Time until all of the tasks can be rescheduled, measured from the manager's latest event.
@@ -49,7 +51,8 @@ impl Manager {
         }
         let hosts = hosts.into_iter().collect();
         let task_count = tasks.len() as u64;
-        (task_count > 0).then(|| LeaseWait { hosts, task_count, remaining_time: deadline.since(self.now) })
+        let jobs = tasks.iter().map(|task: &TaskId| task.job).collect();
+        (task_count > 0).then(|| LeaseWait { hosts, jobs, task_count, remaining_time: deadline.since(self.now) })
     }
 
     /// Returns true if a task must be held because its lost attempt may still be running. Replicas of a retired service

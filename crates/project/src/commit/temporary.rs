@@ -8,7 +8,7 @@ use titan_fs::{normalize, parent_dir};
 use titan_manager::journal::{CommittedContent, JournalEntry, OutputNote, OutputNoteKind, SignaturePart};
 use titan_proto::files::OutputPattern;
 use titan_proto::id::{JobId, TaskId};
-use titan_spec::paths::{DeclaredInput, path_from_bytes};
+use titan_spec::paths::{DeclaredInput, path_from_bytes, task_path_of};
 use titan_store::history::{BatchHistory, TaskView};
 
 use super::Committer;
@@ -66,7 +66,7 @@ impl Committer {
                 .is_ok_and(|current| same_path.iter().any(|(_, version)| version.content == current));
             // The first task to write the path may only have modified a file of the user's. But a copy of the project
             // also has the temporary outputs that an earlier run has kept.
-            let mut digests = shared_inputs.values().filter_map(|inputs| inputs.get(first_version.task_path(path)));
+            let mut digests = shared_inputs.values().filter_map(|inputs| inputs.get(&first_version.task_path(path)));
             let was_shared_source = digests.any(|digest| digest != FileDigest::Directory) && !record.was_created(path);
             let first_task = history.task(first_version.task);
             let was_source =
@@ -98,8 +98,8 @@ fn was_own_input(path: &[u8], version: &OutputVersion, task: &TaskView<'_>, file
         let part = SignaturePart::File(task_path.to_vec());
         parts.parts.binary_search_by(|(other, _)| other.cmp(&part)).is_ok()
     };
-    has_received(version.task_path(path))
-        || inputs.any(|input| input.destination.is_some() || has_received(&path[input.prefix_len.min(path.len())..]))
+    has_received(&version.task_path(path))
+        || inputs.any(|input| input.destination.is_some() || has_received(&task_path_of(path, input.prefix_len)))
 }
 
 /// Removes a file, a symlink or an empty directory. Returns `false` if it stays.

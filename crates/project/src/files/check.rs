@@ -87,7 +87,7 @@ impl OutputCheck {
             removal_count: 0,
             total_path_bytes: 0,
             // A `--sync` task does not send unchanged outputs, so none of its outputs can be missing.
-            satisfied_outputs: vec![files.is_synced; files.outputs.len()],
+            satisfied_outputs: files.outputs.iter().map(|output| files.is_synced || output.is_optional).collect(),
             is_in_cache_section: false,
             pending_undeclared_dir: None,
             first_error: None,

@@ -29,8 +29,14 @@ pub enum InputError {
     NotUploaded(String),
     #[error("input '{0}' is a temporary output that no longer exists; run the batch file again with --reuse")]
     AbsentTemporary(String),
-    #[error("input '{0}' does not match any file")]
+    #[error("input '{0}' does not match any file on the local machine")]
     UnmatchedGlob(String),
+    #[error(
+        "input '{0}' is an optional output that its task did not write; to run without it, make the input optional too"
+    )]
+    Omitted(String),
+    #[error("inputs '{first}' and '{second}' would both be '{destination}' in the task directory")]
+    SameDestination { first: String, second: String, destination: String },
     #[error("input '{0}' is not a regular file, directory or symlink")]
     SpecialFile(String),
     #[error("input '{link}' is a symlink to '{target}', which is outside the uploaded files")]

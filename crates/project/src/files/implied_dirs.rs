@@ -9,7 +9,7 @@ use std::fs::Metadata;
 use std::path::{Path, PathBuf};
 
 use titan_config::paths::resolve_path;
-use titan_proto::files::{FileEntry, FileEntryKind, parent_dirs};
+use titan_proto::files::{FileEntry, FileEntryKind, outside, parent_dirs};
 use titan_spec::paths::{DeclaredOutput, path_from_bytes};
 
 use super::listing::InputFile;
@@ -27,7 +27,10 @@ impl ImpliedDirectories {
             let output_dir = output.pattern.base_dir();
             for task_path in parent_dirs(&output_dir).chain([&output_dir[..]]).filter(|task_path| !task_path.is_empty())
             {
-                directories.0.insert(task_path.to_vec(), output.local_path(task_path));
+                // The top two levels of the mirror stand for no directory that the user has named.
+                if !outside::is_mirrored(task_path) || parent_dirs(task_path).count() >= 2 {
+                    directories.0.insert(task_path.to_vec(), output.local_path(task_path));
+                }
             }
         }
         directories

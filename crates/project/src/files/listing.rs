@@ -31,9 +31,9 @@ use titan_fs::parent_dir;
 use titan_fs::temp_files::is_temp_file_name;
 use titan_manager::journal::FileAttributes;
 use titan_platform::timestamps;
-use titan_proto::files::{is_safe_symlink, parent_dirs, time_from_unix_nanos};
+use titan_proto::files::{is_safe_symlink, outside, parent_dirs, time_from_unix_nanos};
 use titan_spec::glob::{LocalFiles, expand};
-use titan_spec::paths::{DeclaredInput, path_from_bytes, printable_path};
+use titan_spec::paths::{DeclaredInput, path_from_bytes, printable_path, task_path_of};
 
 use super::InputError;
 use super::companions::existing_journals;
@@ -91,21 +91,24 @@ impl InputFile {
             let target = fs::read_link(&local_path)?;
             // Find the local directory that corresponds to the task directory, by removing the task path from the end
             // of the local path: `/data/in/link` with the task path `in/link` yields `/data`.
+            // Outside the project, only the symlink's own directory is likely to be sent with it.
+            let name = task_path.rsplit(|byte| *byte == b'/').next().unwrap_or_default();
+            let link_path = if outside::is_mirrored(&task_path) { name } else { &task_path };
             let local_root = local_path
                 .ancestors()
-                .nth(parent_dirs(&task_path).count() + 1)
-                .filter(|_| local_path.ends_with(OsStr::from_bytes(&task_path)));
+                .nth(parent_dirs(link_path).count() + 1)
+                .filter(|_| local_path.ends_with(OsStr::from_bytes(link_path)));
             // Rewrite a target inside `local_root` relative to the symlink: for `/data/in/link`, the target
             // `/data/in/a.csv` becomes `a.csv`. Keep any other target that stays inside the task directory, and make
             // the remaining ones absolute.
-            let target =
-                match local_root.and_then(|local_root| relative_symlink_target(local_root, &task_path, &target)) {
-                    Some(relative_target) => relative_target,
-                    None if is_safe_symlink(&task_path, target.as_os_str().as_bytes()) => {
-                        target.into_os_string().into_vec()
-                    }
-                    None => parent_dir(&local_path).join(target).into_os_string().into_vec(),
-                };
+            let target = match local_root.and_then(|local_root| relative_symlink_target(local_root, link_path, &target))
+            {
+                Some(relative_target) => relative_target,
+                None if is_safe_symlink(&task_path, target.as_os_str().as_bytes()) => {
+                    target.into_os_string().into_vec()
+                }
+                None => parent_dir(&local_path).join(target).into_os_string().into_vec(),
+            };
             InputFileKind::Symlink { target }
         } else if metadata.is_file() {
             InputFileKind::File { stamp: FileStamp::from_metadata(metadata) }
@@ -159,8 +162,20 @@ const RESCAN_DELAY: Duration = Duration::from_millis(5);
 /// Lists all files that `inputs` refer to, deduplicated and sorted by task path, so that each directory precedes its
 /// contents.
 ///
-/// Fails if an input is missing or cannot be uploaded.
+/// Fails if an input is missing or cannot be uploaded, or if two named inputs have the same task path.
 pub fn list(root: &Path, inputs: &[DeclaredInput]) -> Result<Vec<InputFile>, InputError> {
+    scan(root, inputs).map(|scan| scan.files)
+}
+
+/// The result of listing inputs.
+pub struct InputScan {
+    pub files: Vec<InputFile>,
+    /// The task paths at which several directories or globs have different files. The last declaration wins.
+    pub contested_paths: Vec<Vec<u8>>,
+}
+
+/// Like [`list`], with the contested paths.
+pub fn scan(root: &Path, inputs: &[DeclaredInput]) -> Result<InputScan, InputError> {
     retry_scan(|| scan_once(root, inputs, ExternalSymlinkPolicy::Reject))
 }
 
@@ -169,22 +184,22 @@ pub(crate) fn list_allowing_external_symlinks(
     root: &Path,
     inputs: &[DeclaredInput],
 ) -> Result<Vec<InputFile>, InputError> {
-    retry_scan(|| scan_once(root, inputs, ExternalSymlinkPolicy::Preserve))
+    retry_scan(|| scan_once(root, inputs, ExternalSymlinkPolicy::Preserve)).map(|scan| scan.files)
 }
 
-/// Like [`list`], but returns only the files that are present in two scans `scan_interval` apart.
+/// Like [`scan`], but returns only the files that are present in two scans `scan_interval` apart.
 ///
 /// In a directory that another process keeps writing to, this omits temporary files that are about to be renamed.
-pub fn list_without_transient_files(
+pub fn scan_without_transient_files(
     root: &Path,
     inputs: &[DeclaredInput],
     scan_interval: Duration,
-) -> Result<Vec<InputFile>, InputError> {
+) -> Result<InputScan, InputError> {
     let initial_paths: BTreeSet<Vec<u8>> = list(root, inputs)?.into_iter().map(|file| file.task_path).collect();
     thread::sleep(scan_interval);
-    let mut current_files = list(root, inputs)?;
-    current_files.retain(|file| initial_paths.contains(&file.task_path));
-    Ok(current_files)
+    let mut current = scan(root, inputs)?;
+    current.files.retain(|file| initial_paths.contains(&file.task_path));
+    Ok(current)
 }
 
 /// Repeats `scan` while discovered files keep disappearing, up to [`MAX_SCAN_ATTEMPTS`] times.
@@ -221,8 +236,8 @@ fn scan_once(
     root: &Path,
     inputs: &[DeclaredInput],
     symlink_policy: ExternalSymlinkPolicy,
-) -> Result<Vec<InputFile>, InputError> {
-    let mut walker = InputWalker { symlink_policy, files: BTreeMap::new() };
+) -> Result<InputScan, InputError> {
+    let mut walker = InputWalker { symlink_policy, files: BTreeMap::new(), contested_paths: BTreeSet::new() };
     for input in inputs {
         for matched_path in find_matched_paths(root, input)? {
             let task_path = task_path_for_match(input, &matched_path);
@@ -247,7 +262,8 @@ fn scan_once(
             )?;
         }
     }
-    Ok(walker.files.into_values().collect())
+    let files = walker.files.into_values().map(|(file, _)| file).collect();
+    Ok(InputScan { files, contested_paths: walker.contested_paths.into_iter().collect() })
 }
 
 /// Returns the number of regular files in `files`, and their total size.
@@ -267,7 +283,7 @@ pub fn count_files_and_bytes(files: &[InputFile]) -> (usize, u64) {
 /// - `dest/a.csv` if the input is a glob with the destination `dest`.
 pub(super) fn task_path_for_match(input: &DeclaredInput, matched_path: &[u8]) -> Vec<u8> {
     match &input.destination {
-        None => matched_path[input.prefix_len.min(matched_path.len())..].to_vec(),
+        None => task_path_of(matched_path, input.prefix_len).into_owned(),
         Some(task_path) if !input.is_glob => task_path.clone(),
         Some(directory) => {
             let name_start = matched_path.iter().rposition(|byte| *byte == b'/').map_or(0, |slash| slash + 1);
@@ -283,15 +299,18 @@ fn to_input_error(matched_path: &[u8], error: io::Error, was_discovered: bool) -
     }
 }
 
-/// Returns the matched paths of `input`: the path itself if it is literal, or all matches if it is a glob.
+/// Returns the matched paths of `input`: the path itself if it is literal, or all matches if it is a glob. An
+/// optional input may have none.
 fn find_matched_paths(root: &Path, input: &DeclaredInput) -> Result<Vec<Vec<u8>>, InputError> {
     if !input.is_glob {
-        return Ok(vec![input.local_path.clone()]);
+        let is_skipped = input.is_optional
+            && matches!(resolve_path(root, path_from_bytes(&input.local_path)).try_exists(), Ok(false));
+        return Ok(if is_skipped { Vec::new() } else { vec![input.local_path.clone()] });
     }
     // Each match starts with the same `input.prefix_len` bytes as the pattern, such as `/data/`, so
     // `task_path_for_match` can strip that many bytes from it.
     let matches = expand(&LocalFiles(root), &input.local_path)?;
-    if matches.is_empty() {
+    if matches.is_empty() && !input.is_optional {
         return Err(InputError::UnmatchedGlob(printable_path(&input.local_path)));
     }
     Ok(matches)
@@ -300,8 +319,9 @@ fn find_matched_paths(root: &Path, input: &DeclaredInput) -> Result<Vec<Vec<u8>>
 /// Collects the files of one scan.
 struct InputWalker {
     symlink_policy: ExternalSymlinkPolicy,
-    /// The files found so far, by task path.
-    files: BTreeMap<Vec<u8>, InputFile>,
+    /// The files found so far, by task path, each with its matched path if it was declared directly.
+    files: BTreeMap<Vec<u8>, (InputFile, Option<Vec<u8>>)>,
+    contested_paths: BTreeSet<Vec<u8>>,
 }
 
 impl InputWalker {
@@ -343,9 +363,30 @@ impl InputWalker {
             }
         }
         // An empty task path stands for the task directory itself, which needs no entry.
-        if !file.task_path.is_empty() {
-            self.files.insert(file.task_path.clone(), file);
+        if file.task_path.is_empty() {
+            return Ok(());
         }
+        self.insert(file, (!was_discovered).then(|| matched_path.to_vec()))
+    }
+
+    /// Adds one file. One that has a `name`, because it was declared directly, takes precedence over one without.
+    fn insert(&mut self, file: InputFile, name: Option<Vec<u8>>) -> Result<(), InputError> {
+        if let Some((earlier, earlier_name)) = self.files.get(&file.task_path) {
+            let are_directories = [earlier, &file].iter().all(|file| file.kind == InputFileKind::Directory);
+            let is_conflict = !are_directories && earlier.local_path != file.local_path;
+            match (earlier_name, &name) {
+                (Some(first), Some(second)) if is_conflict => {
+                    let [first, second, destination] =
+                        [first, second, &file.task_path].map(|path| printable_path(path));
+                    return Err(InputError::SameDestination { first, second, destination });
+                }
+                (Some(_), None) if !are_directories => return Ok(()),
+                (None, None) if is_conflict => _ = self.contested_paths.insert(file.task_path.clone()),
+                (None, Some(_)) => _ = self.contested_paths.remove(&file.task_path),
+                _ => {}
+            }
+        }
+        self.files.insert(file.task_path.clone(), (file, name));
         Ok(())
     }
 }
@@ -404,7 +445,10 @@ mod tests {
             task_paths(dir.path(), literal("no.txt")).unwrap_err(),
             "input 'no.txt' does not exist on the local machine"
         );
-        assert_eq!(task_paths(dir.path(), glob("no*")).unwrap_err(), "input 'no*' does not match any file");
+        assert_eq!(
+            task_paths(dir.path(), glob("no*")).unwrap_err(),
+            "input 'no*' does not match any file on the local machine"
+        );
     }
 
     #[test]
@@ -416,7 +460,10 @@ mod tests {
         }
         assert_eq!(task_paths(root, literal("d")).unwrap(), ["d", "d/c.txt", "d/e", "d/e/f.txt"]);
         assert_eq!(task_paths(root, glob(".*")).unwrap(), [".hidden.txt"]);
-        assert_eq!(task_paths(root, glob("d/.*")).unwrap_err(), "input 'd/.*' does not match any file");
+        assert_eq!(
+            task_paths(root, glob("d/.*")).unwrap_err(),
+            "input 'd/.*' does not match any file on the local machine"
+        );
     }
 
     #[test]

@@ -44,10 +44,12 @@ mod version_file;
 pub(crate) mod version_index;
 pub mod view;
 
+use std::path::Path;
+
 use titan_proto::id::JobId;
 
 pub use error::InputError;
-use titan_spec::paths::{DeclaredInput, DeclaredOutput};
+use titan_spec::paths::{DeclaredInput, DeclaredOutput, path_from_bytes};
 pub use version_index::{FileAuthor, OutputVersion, SharedVersionIndex, VersionLocation};
 
 /// The declared inputs and outputs of one task, or of all tasks of a job.
@@ -59,8 +61,8 @@ pub struct TaskFiles {
     pub input_joins: Vec<usize>,
     /// The task's own inputs.
     pub inputs: Vec<DeclaredInput>,
-    /// The inputs that all tasks of the job share. They are used only to look up newer versions that upstream tasks
-    /// wrote, so the list is empty if the job has no dependencies.
+    /// The inputs that all tasks of the job share. They are used only to look up what upstream tasks wrote or left
+    /// out, so the list is empty if the job has no predecessors.
     pub shared_inputs: Vec<DeclaredInput>,
     /// The task's stdin, if a file is split among the tasks.
     pub chunk: Option<chunk::TaskChunk>,
@@ -69,9 +71,16 @@ pub struct TaskFiles {
     /// Whether the task receives the whole project (`--sync`), and sends back only the files that it created or
     /// changed.
     pub is_synced: bool,
+    /// Local paths that the task must not get. See [`Job::omitted_paths`](titan_spec::batch::Job::omitted_paths).
+    pub omitted_paths: Vec<Vec<u8>>,
 }
 
 impl TaskFiles {
+    /// Returns `true` if one of the task's own inputs is exactly this local path.
+    pub(crate) fn names_input(&self, path: &Path) -> bool {
+        self.inputs.iter().any(|input| path_from_bytes(&input.local_path) == path)
+    }
+
     /// Returns `true` unless `outputs` is just the catch-all pattern, which a `--sync` job gets if it declares no
     /// outputs.
     pub fn has_declared_outputs(&self) -> bool {

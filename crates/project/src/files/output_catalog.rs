@@ -7,7 +7,7 @@ use titan_config::paths::resolve_path;
 use titan_config::templates::{Placeholder, Template};
 use titan_proto::files::{OutputPattern, escape_glob, has_glob, parent_dirs, unescape_glob};
 use titan_proto::id::JobId;
-use titan_spec::batch::Job;
+use titan_spec::batch::{Job, PathTemplate};
 use titan_spec::paths::{DeclaredOutput, path_from_bytes, path_to_bytes};
 
 /// Maximum number of rows per job from which patterns are derived.
@@ -27,13 +27,21 @@ impl OutputCatalog {
             let mut patterns = BTreeSet::new();
             for index in 0..array.count().min(MAX_SAMPLED_ROWS) as u32 {
                 let (values, number) = (array.values(index), u64::from(array.position(index)) + 1);
-                patterns.extend(job.outputs.iter().map(|output| generalize(output, &values, number)));
+                let is_declared = |output: &&PathTemplate| {
+                    !output.is_optional
+                        || output.outputs(&values, number, &job.project_dir).is_ok_and(|paths| !paths.is_empty())
+                };
+                patterns
+                    .extend(job.outputs.iter().filter(is_declared).map(|output| generalize(output, &values, number)));
             }
             if array.count() == 0 {
                 patterns.extend(job.outputs.iter().map(|output| generalize(output, &[], 1)));
             }
             // An invalid output fails its task.
-            for output in patterns.iter().flat_map(|pattern| DeclaredOutput::new(pattern, true)) {
+            for output in patterns
+                .iter()
+                .flat_map(|pattern| DeclaredOutput::new(&job.project_dir.relativize(pattern, true), true))
+            {
                 catalog.add(&output.local_pattern(), id, root);
             }
         }

@@ -7,7 +7,6 @@ use std::io;
 use std::path::Path;
 
 use titan_config::paths::resolve_path;
-use titan_manager::journal::CommittedContent;
 use titan_proto::files::parent_dirs;
 use titan_proto::id::JobId;
 use titan_spec::glob::FileTree;
@@ -30,7 +29,7 @@ impl<'a> OutputTree<'a> {
     pub fn new(job: JobId, versions: &VersionIndex, root: &'a Path, hasher: &'a InputHasher) -> Self {
         let mut tree = Self { root, hasher, directories: BTreeMap::new(), files: BTreeMap::new() };
         for (path, version) in versions.versions_of_job(job) {
-            if version.is_in_cache_directory() || version.content == CommittedContent::Deleted {
+            if version.is_in_cache_directory() || !version.content.exists() {
                 continue;
             }
             let path = tree.normalize(path);

@@ -10,7 +10,7 @@ use std::sync::{Mutex, OnceLock};
 
 use titan_manager::journal::OutputCaveat;
 use titan_platform::sync::lock;
-use titan_proto::files::{BlobId, OutputPattern, has_glob, parent_dirs};
+use titan_proto::files::{BlobId, OutputPattern, has_glob, outside, parent_dirs};
 use titan_proto::id::{JobId, TaskId};
 use titan_spec::batch::{Batch, Job};
 use titan_spec::order::DependencyScope;
@@ -19,7 +19,7 @@ use titan_spec::paths::{DeclaredInput, DeclaredOutput, path_from_bytes};
 use super::contents::InputListing;
 use super::named::NamedFiles;
 use super::output_catalog::{OutputCatalog, project_path};
-use super::view::matches_like_shell;
+use super::view::{InputView, matches_like_shell};
 use super::{SharedVersionIndex, TaskFiles};
 
 #[derive(Debug, Default)]
@@ -47,6 +47,7 @@ pub struct ProvenanceCheck {
 pub struct TaskInputs<'a> {
     pub task: TaskId,
     pub files: &'a TaskFiles,
+    pub view: &'a InputView,
     pub named_files: &'a NamedFiles,
     /// See [`NamedPaths::in_copy`](super::named::NamedPaths::in_copy).
     pub paths_in_copy: &'a BTreeSet<Vec<u8>>,
@@ -84,7 +85,7 @@ impl ProvenanceCheck {
         if let Some(listing) = inputs.shared_listing {
             provenance.leftovers = *lock(&self.leftovers)
                 .entry(task.job)
-                .or_insert_with(|| self.check_shared(*task, listing, &mut provenance));
+                .or_insert_with(|| self.check_shared(inputs, listing, &mut provenance));
             for word in *paths_in_copy {
                 self.check_word_in_copy(inputs, word, listing, &mut provenance);
             }
@@ -122,11 +123,19 @@ impl ProvenanceCheck {
     ///
     /// That copy has every output of the last run. Only the *leftovers* are suspect: files like the outputs of a
     /// finished job, which that job has not replaced.
-    fn check_shared(&self, task: TaskId, listing: &InputListing, provenance: &mut Provenance) -> Option<BlobId> {
+    fn check_shared(
+        &self,
+        inputs: &TaskInputs<'_>,
+        listing: &InputListing,
+        provenance: &mut Provenance,
+    ) -> Option<BlobId> {
+        let task = inputs.task;
         let ancestors = self.versions.lock().order.ancestors(task.job).clone();
         let has_finished = |job: &JobId| ancestors.get(job) == Some(&DependencyScope::AllTasks);
         let mut hashes = Vec::new();
-        for entry in listing.entries.iter().filter(|entry| entry.blob().is_some()) {
+        for entry in
+            listing.entries.iter().filter(|entry| entry.blob().is_some() && !inputs.view.is_omitted(&entry.path))
+        {
             if let Some(path) =
                 self.job(task.job).shared_inputs.iter().find_map(|input| local_path_of(input, &entry.path))
             {
@@ -165,7 +174,8 @@ impl ProvenanceCheck {
         for entry in candidates.iter().take_while(|entry| entry.path.starts_with(prefix)) {
             let is_named =
                 parent_dirs(&entry.path).chain([&entry.path[..]]).any(|path| matches_like_shell(&pattern, path));
-            if !is_named || entry.blob().is_none() || outputs().any(|output| output.covers(&entry.path)) {
+            let is_received = entry.blob().is_some() && !inputs.view.is_omitted(&entry.path);
+            if !is_named || !is_received || outputs().any(|output| output.covers(&entry.path)) {
                 continue;
             }
             // `--reuse` ignores the outputs in a project, so those that the task reads must count here. A file that only
@@ -188,6 +198,7 @@ pub(crate) fn has_undeclared_outputs(job: &Job) -> bool {
 /// Returns the local path of a file in the task directory, if it comes from `input`.
 fn local_path_of(input: &DeclaredInput, task_path: &[u8]) -> Option<PathBuf> {
     let (directory, pattern) = input.local_path.split_at(input.prefix_len);
+    let task_path = &*outside::to_local_path(task_path);
     let is_covered =
         pattern.is_empty() || OutputPattern { text: pattern.to_vec(), is_glob: input.is_glob }.covers(task_path);
     is_covered.then(|| path_from_bytes(directory).join(path_from_bytes(task_path)))
@@ -195,7 +206,6 @@ fn local_path_of(input: &DeclaredInput, task_path: &[u8]) -> Option<PathBuf> {
 
 /// Returns `true` if a task names a file, or a directory around it, as both an input and an output.
 fn updates_in_place(files: &TaskFiles, path: &Path) -> bool {
-    let is_input = |output: &Path| files.inputs.iter().any(|input| path_from_bytes(&input.local_path) == output);
     let mut outputs = files.outputs.iter().filter(|output| !output.pattern.is_glob).map(DeclaredOutput::declared_path);
-    outputs.any(|output| output == path || (path.starts_with(&output) && is_input(&output)))
+    outputs.any(|output| output == path || (path.starts_with(&output) && files.names_input(&output)))
 }

@@ -58,7 +58,7 @@ pub(super) fn input_file_for_version(
         return if metadata.is_ok() { to_input_file(local_path, metadata) } else { Ok(removal_entry(task_path)) };
     }
     match version.content {
-        CommittedContent::Deleted => Ok(removal_entry(task_path)),
+        CommittedContent::Deleted | CommittedContent::Omitted => Ok(removal_entry(task_path)),
         CommittedContent::Directory | CommittedContent::UnchangedDirectory => match local_path.is_dir() {
             true => to_input_file(local_path, local_path.metadata()).map(with_version_attributes),
             false => Ok(with_version_attributes(input_file_without_source(default_entry, InputFileKind::Directory))),

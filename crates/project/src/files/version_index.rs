@@ -7,6 +7,7 @@
 //! A task's *predecessors* are the tasks that it depends on, directly or indirectly, and its *successors* are those
 //! that depend on it. All other tasks are *independent* of it.
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::iter;
 use std::ops::RangeInclusive;
@@ -22,6 +23,7 @@ use titan_platform::sync::lock;
 use titan_proto::files::BlobId;
 use titan_proto::id::{JobId, TaskId};
 use titan_spec::order::{TaskOrder, TaskSet};
+use titan_spec::paths::task_path_of;
 use titan_spec::paths::{path_from_bytes, path_to_bytes};
 
 const MIN_TASK_ID: TaskId = TaskId { job: JobId(0), index: 0 };
@@ -50,6 +52,8 @@ pub struct VersionIndex {
     /// The journal's notes about outputs that were saved under another name, or could not be written to the project.
     pub(crate) renamed_or_blocked_notes: BTreeMap<(TaskId, PathKey), OutputNoteKind>,
     absent_outputs: BTreeSet<(TaskId, PathKey)>,
+    /// Whether any task has left out an optional output.
+    pub(super) has_omitted_outputs: bool,
     /// The warnings for the user about each path, with the last task that caused each one.
     pub(crate) caveats: BTreeMap<(OutputCaveat, PathKey), TaskId>,
     /// Paths at which the outputs of two tasks have conflicted.
@@ -137,8 +141,8 @@ impl OutputVersion {
     }
 
     /// Returns the path at which the task wrote this version of the local `path`.
-    pub(crate) fn task_path<'a>(&self, path: &'a [u8]) -> &'a [u8] {
-        &path[self.prefix_len as usize..]
+    pub(crate) fn task_path<'a>(&self, path: &'a [u8]) -> Cow<'a, [u8]> {
+        task_path_of(path, self.prefix_len as usize)
     }
 
     pub fn is_in_project(&self) -> bool {
@@ -210,6 +214,7 @@ impl VersionIndex {
             .collect();
         for &CommittedFile { ref path, prefix_len, content } in files {
             let committed_path = PathKey::from(&path[..]);
+            self.has_omitted_outputs |= content == CommittedContent::Omitted;
             if let Some(blob) = content.blob() {
                 let author = Some(task).filter(|_| !content.is_unchanged());
                 self.content_history.insert((PathKey::clone(&committed_path), blob, author));

@@ -13,9 +13,9 @@ use std::path::Path;
 use titan_blobs::database::is_database;
 use titan_config::paths::resolve_path;
 use titan_manager::journal::{CommittedContent, FileAttributes, OutputCaveat};
-use titan_proto::files::{CACHE_MARKER_FILES, FileEntry, OutputPattern, is_safe_relative_path, parent_dirs};
+use titan_proto::files::{CACHE_MARKER_FILES, FileEntry, OutputPattern, is_safe_relative_path, outside, parent_dirs};
 use titan_proto::id::{JobId, TaskId};
-use titan_spec::paths::{DeclaredInput, path_from_bytes, path_to_bytes};
+use titan_spec::paths::{DeclaredInput, path_from_bytes, path_to_bytes, printable_path, task_path_of};
 
 use super::contents::{InputHasher, InputListing};
 use super::digest::FileDigest;
@@ -39,6 +39,10 @@ pub struct InputView {
     contested_cache_paths: Vec<Vec<u8>>,
     /// Maps the task path of each inherited file to its committed path and its version.
     inherited_versions: BTreeMap<Vec<u8>, (Vec<u8>, OutputVersion)>,
+    /// The task paths of the optional outputs that predecessors left out. Any local file there is from an earlier run.
+    omitted_paths: BTreeSet<Vec<u8>>,
+    /// Whether the task has shared inputs, from which the omitted paths must be removed.
+    has_shared_inputs: bool,
     /// For each local path that several predecessors wrote, the mode and modification time of every version that has
     /// the same content and location as the inherited one.
     attributes_of_identical_versions: BTreeMap<Vec<u8>, Vec<FileAttributes>>,
@@ -63,17 +67,38 @@ impl InputView {
             && version_index.order.has_file_consumers(task.job);
         if version_index.order.has_dependencies(task.job) {
             view.inherit_versions_from_jobs(task, task_files, version_index);
-            task_files
-                .shared_inputs
-                .iter()
-                .chain(&task_files.inputs)
-                .for_each(|input| view.inherit_versions_matching_input(task, input, version_index));
+            for input in task_files.shared_inputs.iter().chain(&task_files.inputs) {
+                view.inherit_versions_matching_input(task, input, version_index);
+                view.add_omitted_directories(task, input, version_index);
+            }
         }
+        let is_omitted =
+            |_: &Vec<u8>, (_, version): &mut (Vec<u8>, OutputVersion)| version.content == CommittedContent::Omitted;
+        view.omitted_paths.extend(view.inherited_versions.extract_if(.., is_omitted).map(|(path, _)| path));
+        view.has_shared_inputs = task_files.is_synced || !task_files.shared_inputs.is_empty();
+        view.omitted_paths.extend(task_files.omitted_paths.iter().map(|path| outside::to_task_path(path).into_owned()));
         view
     }
 
     pub fn is_empty(&self) -> bool {
-        self.project_inputs.is_empty() && self.inherited_versions.is_empty() && self.output_directories.is_empty()
+        self.project_inputs.is_empty()
+            && self.inherited_versions.is_empty()
+            && self.omitted_paths.is_empty()
+            && self.output_directories.is_empty()
+    }
+
+    /// Returns `true` if a predecessor left out the path or a directory around it, and no other one wrote it.
+    pub(super) fn is_omitted(&self, task_path: &[u8]) -> bool {
+        let with_slash = || [task_path, b"/"].concat();
+        let has_contents = || {
+            self.inherited_versions
+                .range(with_slash()..)
+                .next()
+                .is_some_and(|(path, _)| path.starts_with(&with_slash()))
+        };
+        parent_dirs(task_path).chain([task_path]).any(|path| self.omitted_paths.contains(path))
+            && !self.inherited_versions.contains_key(task_path)
+            && !has_contents()
     }
 
     /// Returns the versions that the task gets from its predecessors, each with its committed path.
@@ -87,15 +112,18 @@ impl InputView {
     }
 
     /// Returns the inputs that the caller must list in the project. Optional inputs are omitted if they do not exist.
-    pub fn inputs_to_list(&self, root: &Path) -> Vec<DeclaredInput> {
+    ///
+    /// Fails if the task requires an output that a predecessor left out.
+    pub fn inputs_to_list(&self, root: &Path) -> Result<Vec<DeclaredInput>, InputError> {
+        let mut required = self.project_inputs.iter().filter(|input| !input.is_optional && !input.is_glob);
+        if let Some(input) = required.find(|input| self.is_omitted(&input.task_path())) {
+            return Err(InputError::Omitted(printable_path(&input.local_path)));
+        }
         let exists = |input| {
             resolve_inputs(root, std::slice::from_ref(input)).is_ok_and(|paths| paths.iter().any(|path| path.exists()))
         };
-        self.project_inputs
-            .iter()
-            .filter(|input| !self.optional_project_inputs.contains(input) || exists(*input))
-            .cloned()
-            .collect()
+        let inputs = self.project_inputs.iter();
+        Ok(inputs.filter(|input| !self.optional_project_inputs.contains(input) || exists(*input)).cloned().collect())
     }
 
     /// Inherits the outputs of the jobs that the task declares as inputs. A `--sync` task inherits the outputs of all
@@ -124,9 +152,9 @@ impl InputView {
                 // it another name in the project, and keeps that name.
                 let task_path = match version.location {
                     _ if rank == 0 && !is_journal_of_other_version(version_index, task, path, &version) => {
-                        path[prefix_len..].to_vec()
+                        task_path_of(path, prefix_len).into_owned()
                     }
-                    VersionLocation::AtAlternatePath(_) => committed_path[prefix_len..].to_vec(),
+                    VersionLocation::AtAlternatePath(_) => task_path_of(committed_path, prefix_len).into_owned(),
                     _ => continue,
                 };
                 if version.content.is_symlink() && !task_files.is_synced && !version.is_in_cache_directory() {
@@ -134,9 +162,9 @@ impl InputView {
                     // `project_inputs` instead, so that the task receives the file that the symlink points to.
                     self.project_inputs.push(DeclaredInput {
                         local_path: committed_path.to_vec(),
-                        is_glob: false,
                         prefix_len,
                         destination: Some(task_path),
+                        ..DeclaredInput::default()
                     });
                 } else {
                     self.inherited_versions.insert(task_path, (committed_path.to_vec(), version));
@@ -200,6 +228,25 @@ impl InputView {
                     }
                 }
                 None => {}
+            }
+        }
+    }
+
+    /// Adds the omitted outputs that may be directories around the files that an input matches.
+    fn add_omitted_directories(&mut self, task: TaskId, input: &DeclaredInput, version_index: &VersionIndex) {
+        if !version_index.has_omitted_outputs {
+            return;
+        }
+        let pattern = OutputPattern { text: input.local_path.clone(), is_glob: input.is_glob };
+        let prefix = pattern.literal_prefix();
+        let above = parent_dirs(prefix).map(PathKey::from);
+        let below = version_index.paths_with_prefix(prefix).filter(|_| input.is_glob).cloned();
+        for path in above.chain(below) {
+            let newest = find_newest_versions(version_index, task, &path);
+            if newest.first().is_some_and(|version| version.content == CommittedContent::Omitted) {
+                let is_input_inside = input.destination.is_some() || path.len() <= input.prefix_len;
+                let task_path = if is_input_inside { input.task_path() } else { task_path_of(&path, input.prefix_len) };
+                self.omitted_paths.insert(task_path.into_owned());
             }
         }
     }
@@ -315,8 +362,14 @@ impl InputView {
             inherited_files.insert(task_path.clone(), file);
         }
         files.retain(|file| {
-            !inherited_files.contains_key(&file.task_path) && !absent_digests.contains_key(&file.task_path)
+            let path = &file.task_path;
+            !inherited_files.contains_key(path) && !absent_digests.contains_key(path) && !self.is_omitted(path)
         });
+        if self.has_shared_inputs {
+            for path in self.omitted_paths.iter().filter(|path| !self.inherited_versions.contains_key(*path)) {
+                inherited_files.insert(path.clone(), removal_entry(path));
+            }
+        }
         for file in &files {
             implied_dirs.add_parents(&file.task_path, &file.local_path);
         }

@@ -52,6 +52,8 @@ pub struct OutputReport {
     /// Cache directories, such as `target`, in which independent tasks changed the same file. Later tasks received only
     /// one of the versions.
     pub contested_cache_dirs: Vec<Vec<u8>>,
+    /// Paths in task directories for which several inputs had different files. The tasks got the last one.
+    pub contested_inputs: Vec<Vec<u8>>,
     /// Declared outputs that their tasks received as inputs but did not write.
     pub unwritten_paths: Vec<Vec<u8>>,
     /// Declared outputs that lost their execute permission: they replaced an executable file, but the project or a
@@ -101,6 +103,7 @@ impl OutputReport {
                 }
                 OutputCaveat::Edited => report.edited_paths.push(path.to_vec()),
                 OutputCaveat::ContestedCache => report.contested_cache_dirs.push(path.to_vec()),
+                OutputCaveat::ContestedInput => report.contested_inputs.push(path.to_vec()),
                 OutputCaveat::NotExecutable => report.non_executable_paths.push(path.to_vec()),
                 OutputCaveat::UncertainMode => report.uncertain_mode_paths.push(path.to_vec()),
                 OutputCaveat::NotWritten => report.unwritten_paths.push(unescape_glob(path)),

@@ -5,7 +5,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
 use std::path::Path;
 
-use titan_config::templates::Template;
 use titan_manager::journal::OutputCaveat;
 use titan_proto::files::{OutputPattern, parent_dirs};
 use titan_proto::id::JobId;
@@ -107,13 +106,13 @@ impl OldFiles {
 
 /// Returns `true` if all tasks of a job read `path` by name, so that it only happens to resemble their outputs.
 fn is_source(job: &Job, path: &[u8], root: &Path) -> bool {
-    let inputs = job.inputs.iter().filter_map(InputSpec::path).chain(job.stdin.file());
+    let inputs = job.inputs.iter().filter_map(InputSpec::path).map(|path| &path.template).chain(job.stdin.file());
     let mut paths = inputs
         .filter(|input| !input.has_placeholders())
         .map(|input| input.expand_text(&[], 1))
         .chain(job.shared_inputs.iter().map(|input| input.local_path.clone()))
         .chain(job.axis_files.iter().map(|query| query.path.clone()));
-    job.outputs.iter().all(Template::has_placeholders)
+    job.outputs.iter().all(|output| output.has_placeholders())
         && paths.any(|other| project_path(root, path_from_bytes(&other)) == path)
 }
 

@@ -45,6 +45,12 @@ impl<'a> StaleSearch<'a> {
             true => pattern.base_dir(),
             false => unescape_glob(&pattern.text),
         };
+        // An optional output that its task has left out may be a file.
+        let is_file = !has_glob(&pattern.text) && resolve_path(self.root, path_from_bytes(&start_dir)).is_file();
+        if is_file && !self.version_index.has_authored_commit_at(&start_dir) {
+            self.stale_paths.insert(start_dir);
+            return;
+        }
         let literal_prefix = pattern.literal_prefix();
         let mut pending_dirs = vec![start_dir];
         while let Some(directory) = pending_dirs.pop().filter(|_| self.comparison_count < MAX_COMPARISONS) {

@@ -99,7 +99,7 @@ impl OutputChecker<'_> {
             CommittedContent::Directory | CommittedContent::UnchangedDirectory => {
                 path.is_dir() || parent_dir(&path) == path
             }
-            CommittedContent::Deleted => true,
+            CommittedContent::Deleted | CommittedContent::Omitted => true,
         };
         is_intact.then_some((attributes, OutputState::Intact))
     }

@@ -49,7 +49,9 @@ impl InputChanges {
         for (task, file) in
             recovered.committed_files().flat_map(|(task, files)| files.iter().map(move |file| (task, file)))
         {
-            histories.entry(&file.path).or_default().versions.push((task, file.content));
+            if file.content != CommittedContent::Omitted {
+                histories.entry(&file.path).or_default().versions.push((task, file.content));
+            }
         }
         for note in recovered.output_notes.values().flatten() {
             if note.kind == OutputNoteKind::Absent {
@@ -193,7 +195,7 @@ fn committed_output_paths(recovered: &RecoveredState) -> BTreeSet<&[u8]> {
     recovered
         .committed_files()
         .flat_map(|(_, files)| files)
-        .filter(|file| file.content != CommittedContent::Deleted)
+        .filter(|file| file.content.exists())
         .map(|file| &file.path[..])
         .collect()
 }

@@ -17,6 +17,7 @@ use super::job::{Checkpoint, CheckpointError, InputSpec, Job, ProjectSync, Stdin
 use super::limits::LimitError;
 use crate::glob::ExcludePattern;
 use crate::paths::{DeclaredInput, PathError};
+use crate::project_dir::ProjectDir;
 
 /// Maximum number of cores that a task can request.
 pub const MAX_CPUS: u32 = 4_096;
@@ -47,6 +48,8 @@ pub struct JobBuilder {
     /// Holds the options that need no defaults or validation. [`Self::build`] fills in the fields that correspond to
     /// the options below.
     pub job: Job,
+    /// The directory that relative paths start from.
+    pub project_dir: ProjectDir,
     pub workdir: Option<Workdir>,
     /// Whether tasks run in a copy of the user's project directory (`--sync`).
     pub sync: Option<bool>,
@@ -183,7 +186,14 @@ impl JobBuilder {
         if job.is_command() {
             let exclude = self.exclude.into_iter().flatten().map(|pattern| pattern.0);
             job.sync = syncs_project.then(|| ProjectSync { exclude: exclude.collect() });
-            job.shared_inputs = self.shared_inputs.unwrap_or_default();
+            for mut input in self.shared_inputs.unwrap_or_default() {
+                if input.is_mirrored() {
+                    job.translated_paths.add(&input.local_path, input.is_glob);
+                    let path = self.project_dir.relativize(&input.local_path, input.is_glob);
+                    input = DeclaredInput::new_shared(&path, input.is_glob).expect("the absolute path was valid");
+                }
+                job.shared_inputs.push(input);
+            }
             job.has_venv = self.venv == Some(true);
             job.request.gpu_thousandths = self.gpus.map_or(0, |gpus| gpus.thousandths);
             match self.checkpoint.map(|path| Checkpoint::new(path, self.checkpoint_interval)).transpose() {
@@ -201,6 +211,9 @@ impl JobBuilder {
             command_only_options.into_iter().flatten().for_each(|option| reject(option, JobErrorKind::NotForKernels));
         }
 
+        if job.has_files() {
+            job.project_dir = self.project_dir;
+        }
         if let Err(error) = job.resolve_constant_limits() {
             reject(error.option, JobErrorKind::Limit(Box::new(error)));
         }
@@ -228,7 +241,7 @@ impl JobBuilder {
     }
 }
 
-/// Rejects paths that contain the slot number placeholder, and literal paths that are outside the task's directory.
+/// Rejects paths that contain the slot number placeholder, and invalid literal paths.
 fn validate_paths(job: &Job, reject: &mut dyn FnMut(JobOption, JobErrorKind)) {
     if matches!(&job.stdin, StdinSpec::File(path) if path.uses_slot()) {
         reject(JobOption::Stdin, JobErrorKind::SlotInPath);
@@ -239,7 +252,7 @@ fn validate_paths(job: &Job, reject: &mut dyn FnMut(JobOption, JobErrorKind)) {
         if path.uses_slot() {
             reject(option, JobErrorKind::SlotInPath);
         } else if !path.has_placeholders()
-            && let Err(error) = DeclaredInput::new(&path.expand_text(&[], 1), path.has_glob())
+            && let Err(error) = path.inputs(&[], 1, &job.project_dir)
         {
             reject(option, JobErrorKind::Path(error));
         }
@@ -248,7 +261,7 @@ fn validate_paths(job: &Job, reject: &mut dyn FnMut(JobOption, JobErrorKind)) {
 
 /// Returns `true` if the job's command, paths or limits have a placeholder for a task's values, such as `{}`.
 fn has_value_placeholders(job: &Job) -> bool {
-    let paths = job.inputs.iter().filter_map(InputSpec::path).chain(&job.outputs);
+    let paths = job.inputs.iter().filter_map(InputSpec::path).chain(&job.outputs).map(|path| &path.template);
     let checkpoint = job.checkpoint.iter().map(|checkpoint| &checkpoint.path);
     let limits = job.limits.templates().map(|(_, template)| template);
     job.run

@@ -1,15 +1,19 @@
 //! Arrays with named columns, whose axes may be read from the outputs of other jobs while the batch runs.
 
 use std::collections::{BTreeSet, HashSet};
+use std::io;
 use std::ops::Range;
 
 use serde::{Deserialize, Serialize};
 use titan_config::templates::{Placeholder, Template, ValueSelector};
 use titan_config::values::combine::ValueRow;
+use titan_config::values::named_table::TableError;
+use titan_proto::files::OutputPattern;
 use titan_proto::id::JobId;
 
 use super::array::{AxisValues, TaskArray};
-use super::file_query::{FileQuery, FileQueryError, FileQueryKind, QueriedValues};
+use super::file_query::{FileQuery, FileQueryError, FileQueryKind, PathSyntax, QueriedValues};
+use super::row_paths::NamedDirectories;
 use crate::glob::FileTree;
 
 /// Maximum number of rows that are held in memory.
@@ -60,11 +64,14 @@ pub struct DeferredArray {
     pub variables: Vec<String>,
     /// The indexes of the job's dependencies that exist only because the rows are read from them.
     pub implied_dependencies: Range<usize>,
+    /// Where the values from other jobs may lead, apart from the project. Since batch format 6.
+    #[serde(default, skip_serializing_if = "NamedDirectories::is_empty")]
+    pub named_directories: NamedDirectories,
 }
 
 #[derive(Debug, thiserror::Error)]
 pub enum RowsError {
-    #[error("in the outputs of '{job_name}': {source}")]
+    #[error("in the outputs of '{job_name}': {source}{}", optional_hint(source))]
     Query { job_name: String, source: Box<FileQueryError> },
     #[error("'{name}' is the name of a column and of {other}{headers}")]
     NameClash { name: String, other: &'static str, headers: String },
@@ -78,6 +85,15 @@ pub enum RowsError {
     TooDeep,
 }
 
+fn optional_hint(error: &FileQueryError) -> &'static str {
+    let is_absent = match error {
+        FileQueryError::NoMatch(_) | FileQueryError::Table(TableError::NoHeader(_)) => true,
+        FileQueryError::Unreadable(_, error) => error.kind() == io::ErrorKind::NotFound,
+        _ => false,
+    };
+    if is_absent { " (to allow that, add optional = true to the axis)" } else { "" }
+}
+
 impl Axis {
     pub fn new(name: &str, source: AxisSource) -> Self {
         let is_table =
@@ -88,6 +104,7 @@ impl Axis {
     pub(crate) fn set_values(&mut self, values: QueriedValues) {
         self.source = AxisSource::Known(match values {
             QueriedValues::List(values) => values,
+            QueriedValues::Nothing => AxisValues::List(Vec::new()),
             QueriedValues::Table(table) => {
                 self.names = table.names;
                 self.header = Some(table.header);
@@ -103,7 +120,7 @@ impl Axis {
     /// Returns what to show for a column whose values are unknown: its glob, or its name in braces.
     fn sample_value(&self, name: &str) -> Vec<u8> {
         match &self.source {
-            AxisSource::Outputs { query: FileQuery { kind: FileQueryKind::Glob, path }, .. } => Some(path.clone()),
+            AxisSource::Outputs { query: FileQuery { kind: FileQueryKind::Glob, path, .. }, .. } => Some(path.clone()),
             AxisSource::Distinct(other) => other.axis_of(name).map(|axis| axis.sample_value(name)),
             _ => None,
         }
@@ -136,6 +153,39 @@ impl ArrayDefinition {
             AxisSource::Distinct(other) => other.producers(),
         };
         self.axes.iter().flat_map(of_axis).collect()
+    }
+
+    /// Returns the queries over the outputs of jobs.
+    fn output_queries(&self) -> Vec<&FileQuery> {
+        let mut queries = Vec::new();
+        for axis in &self.axes {
+            match &axis.source {
+                AxisSource::Known(_) => {}
+                AxisSource::Outputs { query, .. } => queries.push(query),
+                AxisSource::Distinct(other) => queries.extend(other.output_queries()),
+            }
+        }
+        queries
+    }
+
+    /// Returns `true` if an axis may find nothing in the outputs of a job.
+    pub(crate) fn has_optional_axis(&self) -> bool {
+        self.output_queries().iter().any(|query| query.is_optional)
+    }
+
+    /// Returns the directories in which `glob` axes search the outputs of jobs.
+    pub(super) fn output_glob_dirs(&self) -> Vec<Vec<u8>> {
+        let globs = self.output_queries().into_iter().filter(|query| query.kind == FileQueryKind::Glob);
+        globs.map(|query| OutputPattern { text: query.path.clone(), is_glob: true }.base_dir()).collect()
+    }
+
+    /// Returns `true` if the values of a column are read from the outputs of a job.
+    pub(super) fn is_from_outputs(&self, name: &str) -> bool {
+        match self.axis_of(name).map(|axis| &axis.source) {
+            Some(AxisSource::Known(_)) => false,
+            Some(AxisSource::Distinct(other)) => other.is_from_outputs(name),
+            Some(AxisSource::Outputs { .. }) | None => true,
+        }
     }
 
     /// Replaces each job's ID with the element of `new_ids` at that index.
@@ -216,35 +266,50 @@ impl ArrayDefinition {
         1 + self.axes.iter().map(of_axis).max().unwrap_or(0)
     }
 
-    /// Makes all axes known.
-    fn read(&mut self, outputs: OutputTrees<'_>, job_name: &dyn Fn(JobId) -> String) -> Result<(), RowsError> {
+    /// Makes all axes known. Returns `false` instead if an optional axis has no values, so that there are no rows.
+    fn read(
+        &mut self,
+        outputs: OutputTrees<'_>,
+        job_name: &dyn Fn(JobId) -> String,
+        warnings: &mut Vec<String>,
+    ) -> Result<bool, RowsError> {
         for axis in &mut self.axes {
             match &mut axis.source {
                 AxisSource::Known(_) => {}
                 AxisSource::Outputs { job, query } => {
                     let to_error = |source| RowsError::Query { job_name: job_name(*job), source: Box::new(source) };
-                    let values = query.run(&*outputs(*job)).map_err(to_error)?;
+                    let (values, new_warnings) = query.run(&*outputs(*job), PathSyntax::Pattern).map_err(to_error)?;
+                    if matches!(values, QueriedValues::Nothing) {
+                        return Ok(false);
+                    }
+                    warnings.extend(new_warnings);
                     axis.set_values(values);
                 }
                 AxisSource::Distinct(other) => {
-                    other.read(outputs, job_name)?;
+                    // The job that has the axis reports its warnings.
+                    if !other.read(outputs, job_name, &mut Vec::new())? {
+                        return Ok(false);
+                    }
                     axis.source = AxisSource::Known(other.select_distinct(&axis.names)?);
                 }
             }
         }
-        Ok(())
+        Ok(true)
     }
 }
 
 impl DeferredArray {
-    /// Returns the values of each task.
+    /// Returns the values of each task. Adds to `warnings` if some were probably not meant as values.
     pub fn read(
         &self,
         outputs: OutputTrees<'_>,
         job_name: &dyn Fn(JobId) -> String,
+        warnings: &mut Vec<String>,
     ) -> Result<Vec<ValueRow>, RowsError> {
         let mut definition = self.definition.clone();
-        definition.read(outputs, job_name)?;
+        if !definition.read(outputs, job_name, warnings)? {
+            return Ok(Vec::new());
+        }
         definition.check(&self.variables)?;
         definition.select(&self.columns)
     }

@@ -1,12 +1,14 @@
 //! The axes whose values come from files: `glob`, `lines` and `table`.
 
+use std::collections::BTreeSet;
 use std::io::{self, Read};
 
 use serde::{Deserialize, Serialize};
 use titan_config::as_text;
-use titan_config::text::is_confusable_space;
+use titan_config::text::{is_confusable_space, pluralize, shorten};
 use titan_config::units::human_size;
 use titan_config::values::named_table::{NamedTable, TableError};
+use titan_proto::files::has_glob;
 
 use super::array::AxisValues;
 use crate::glob::{self, FileTree, UnreadableDirectory};
@@ -22,6 +24,12 @@ pub struct FileQuery {
     /// The path or glob pattern.
     #[serde(with = "as_text")]
     pub path: Vec<u8>,
+    /// Whether the query may match no file. Since batch format 6.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_optional: bool,
+    /// What the lines to skip start with. Since batch format 6.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub comment: Option<String>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -43,6 +51,8 @@ pub enum FileQueryError {
     TooLarge(String),
     #[error("{0} contains a NUL byte, so it is not a text file")]
     NotText(String),
+    #[error("the tables have different columns: {0}, but {1}")]
+    DifferentColumns(String, String),
     #[error(transparent)]
     Directory(#[from] UnreadableDirectory),
     #[error(transparent)]
@@ -53,44 +63,141 @@ pub enum FileQueryError {
 pub(crate) enum QueriedValues {
     List(AxisValues),
     Table(NamedTable),
+    /// An optional query has found no file with contents.
+    Nothing,
+}
+
+/// Which files the path of a `lines` or `table` query stands for.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum PathSyntax {
+    Exact,
+    /// If no file has this name, all files that match it.
+    Pattern,
 }
 
 impl FileQuery {
-    pub(crate) fn run(&self, tree: &dyn FileTree) -> Result<QueriedValues, FileQueryError> {
-        let name = printable_path(&self.path);
-        let values = match self.kind {
-            FileQueryKind::Table { separator } => {
-                return Ok(QueriedValues::Table(NamedTable::parse(&name, &self.read(tree)?.into(), separator)?));
-            }
-            FileQueryKind::Glob => {
-                let paths = glob::expand(tree, &self.path)?;
-                if paths.is_empty() {
-                    return Err(FileQueryError::NoMatch(name));
+    /// Returns the values, and warnings about those that were probably not meant as values.
+    pub(crate) fn run(
+        &self,
+        tree: &dyn FileTree,
+        syntax: PathSyntax,
+    ) -> Result<(QueriedValues, Vec<String>), FileQueryError> {
+        let paths = self.find_paths(tree, syntax)?;
+        if paths.is_empty() && !self.is_optional {
+            return Err(FileQueryError::NoMatch(printable_path(&self.path)));
+        }
+        let mut warnings = Vec::new();
+        let mut remaining_bytes = MAX_FILE_BYTES;
+        let mut lines = Vec::new();
+        let mut table = None;
+        for path in paths {
+            let name = printable_path(&path);
+            match self.kind {
+                FileQueryKind::Glob => lines.push(path),
+                FileQueryKind::Lines => {
+                    let new_lines = self.parse_lines(&name, self.read(tree, &path, &mut remaining_bytes)?)?;
+                    warnings.extend(self.find_suspects(&name, new_lines.iter().map(std::slice::from_ref)));
+                    lines.extend(new_lines);
                 }
-                paths
-            }
-            FileQueryKind::Lines => {
-                let text = titan_config::encoding::normalize_text(self.read(tree)?);
-                if text.contains(&0) {
-                    return Err(FileQueryError::NotText(name));
+                FileQueryKind::Table { separator } => {
+                    let contents = self.read(tree, &path, &mut remaining_bytes)?.into();
+                    let next_table = match NamedTable::parse(&name, &contents, separator, self.comment_mark()) {
+                        Err(TableError::NoHeader(_)) if self.is_optional => continue,
+                        result => result?,
+                    };
+                    warnings.extend(self.find_suspects(&name, next_table.rows.iter().map(Vec::as_slice)));
+                    table = Some(append_table(table, next_table)?);
                 }
-                let lines = text.split(|byte| *byte == b'\n').map(trim_confusable_spaces);
-                lines.filter(|line| !line.is_empty()).map(<[u8]>::to_vec).collect()
             }
+        }
+        let values = match table {
+            Some(table) => QueriedValues::Table(table),
+            None if lines.is_empty() && self.is_optional => QueriedValues::Nothing,
+            None => QueriedValues::List(AxisValues::List(lines)),
         };
-        Ok(QueriedValues::List(AxisValues::List(values)))
+        Ok((values, warnings))
     }
 
-    fn read(&self, tree: &dyn FileTree) -> Result<Vec<u8>, FileQueryError> {
-        let mut contents = Vec::new();
-        match tree.open(&self.path).and_then(|file| file.take(MAX_FILE_BYTES + 1).read_to_end(&mut contents)) {
-            Ok(size_bytes) if size_bytes as u64 > MAX_FILE_BYTES => {
-                Err(FileQueryError::TooLarge(printable_path(&self.path)))
-            }
-            Ok(_) => Ok(contents),
-            Err(error) => Err(FileQueryError::Unreadable(printable_path(&self.path), error)),
-        }
+    fn comment_mark(&self) -> Option<&[u8]> {
+        self.comment.as_deref().map(str::as_bytes).filter(|mark| !mark.is_empty())
     }
+
+    fn find_paths(&self, tree: &dyn FileTree, syntax: PathSyntax) -> Result<Vec<Vec<u8>>, FileQueryError> {
+        if self.kind == FileQueryKind::Glob {
+            return Ok(glob::expand(tree, &self.path)?);
+        }
+        let is_absent = || tree.open(&self.path).is_err_and(|error| error.kind() == io::ErrorKind::NotFound);
+        if syntax == PathSyntax::Exact || !(has_glob(&self.path) || self.is_optional) || !is_absent() {
+            return Ok(vec![self.path.clone()]);
+        }
+        let mut paths = glob::expand(tree, &self.path)?;
+        paths.retain(|path| matches!(tree.is_dir(path), Ok(false)));
+        Ok(paths)
+    }
+
+    /// Reads a file. All files of a query share the size limit.
+    fn read(&self, tree: &dyn FileTree, path: &[u8], remaining_bytes: &mut u64) -> Result<Vec<u8>, FileQueryError> {
+        let mut contents = Vec::new();
+        let size_bytes = tree
+            .open(path)
+            .and_then(|file| file.take(*remaining_bytes + 1).read_to_end(&mut contents))
+            .map_err(|error| FileQueryError::Unreadable(printable_path(path), error))?;
+        *remaining_bytes = remaining_bytes
+            .checked_sub(size_bytes as u64)
+            .ok_or_else(|| FileQueryError::TooLarge(printable_path(&self.path)))?;
+        Ok(contents)
+    }
+
+    fn parse_lines(&self, file_name: &str, contents: Vec<u8>) -> Result<Vec<Vec<u8>>, FileQueryError> {
+        let text = titan_config::encoding::normalize_text(contents);
+        if text.contains(&0) {
+            return Err(FileQueryError::NotText(file_name.to_owned()));
+        }
+        let is_comment = |line: &[u8]| self.comment_mark().is_some_and(|mark| line.starts_with(mark));
+        let lines = text.split(|byte| *byte == b'\n').map(trim_confusable_spaces);
+        Ok(lines.filter(|line| !line.is_empty() && !is_comment(line)).map(<[u8]>::to_vec).collect())
+    }
+
+    /// Returns warnings about the rows that look like comments, and about the values that consist of spaces.
+    fn find_suspects<'r>(&self, file_name: &str, rows: impl Iterator<Item = &'r [Vec<u8>]> + Clone) -> Vec<String> {
+        let mut warnings = Vec::new();
+        let mut comments = rows.clone().filter_map(|row| row.first()).filter(|cell| cell.starts_with(b"#"));
+        if self.comment.is_none()
+            && let Some(first) = comments.next()
+        {
+            warnings.push(format!(
+                "{file_name} has {} with a leading '#', such as '{}', and Titan runs a task for each\n  \
+                 hint: to skip such rows, add comment = \"#\" to the axis; to keep them without this warning, comment = \"\"",
+                pluralize(1 + comments.count() as u64, "row"),
+                shorten(&String::from_utf8_lossy(first))
+            ));
+        }
+        let is_blank = |cell: &Vec<u8>| !cell.is_empty() && String::from_utf8_lossy(cell).trim().is_empty();
+        if let Some(index) = rows.into_iter().position(|row| row.iter().any(is_blank)) {
+            warnings.push(format!(
+                "row {} of {file_name} has a value that consists only of spaces, which is not the same as an empty one",
+                index + 1
+            ));
+        }
+        warnings
+    }
+}
+
+/// Adds the rows of `next` to `table`. The columns of the two may be in different orders.
+fn append_table(table: Option<NamedTable>, next: NamedTable) -> Result<NamedTable, FileQueryError> {
+    let Some(mut table) = table else { return Ok(next) };
+    let sorted_names =
+        |table: &NamedTable| table.names.iter().filter(|name| !name.is_empty()).cloned().collect::<BTreeSet<_>>();
+    if sorted_names(&table) != sorted_names(&next) {
+        return Err(FileQueryError::DifferentColumns(table.header, next.header));
+    }
+    // No placeholder can refer to a column without a name.
+    let positions: Vec<_> = table.names.iter().map(|name| next.names.iter().position(|other| other == name)).collect();
+    let reorder = |row: &Vec<Vec<u8>>| {
+        positions.iter().map(|position| position.map_or_else(Vec::new, |position| row[position].clone())).collect()
+    };
+    table.rows.extend(next.rows.iter().map(reorder));
+    Ok(table)
 }
 
 /// Trims invisible and lookalike whitespace, such as no-break spaces.

@@ -2,7 +2,7 @@
 //! request.
 
 use std::borrow::Cow;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -22,8 +22,11 @@ use super::deferred::DeferredArray;
 use super::file_query::FileQuery;
 use super::limits::LimitTemplates;
 use super::lists::ValueLists;
+use super::path_template::PathTemplate;
 use super::service::ServiceSettings;
-use crate::paths::{DeclaredInput, FileVersion, printable_path};
+use super::translate::TranslatedPaths;
+use crate::paths::{DeclaredInput, FileVersion, PathError, parse_task_path, printable_path};
+use crate::project_dir::ProjectDir;
 
 /// One job of a batch. Jobs are normally created with a [`JobBuilder`](super::JobBuilder), which validates them.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
@@ -40,8 +43,8 @@ pub struct Job {
     pub values: JobValues,
     /// Files that are uploaded for each task.
     pub inputs: Vec<InputSpec>,
-    /// Files that each task must produce. A task fails if one is missing.
-    pub outputs: Vec<Template>,
+    /// Files that each task must produce. A task fails if one is missing that is not optional.
+    pub outputs: Vec<PathTemplate>,
     /// Files that all tasks share. They are uploaded to each host once.
     #[serde(rename = "base")]
     pub shared_inputs: Vec<DeclaredInput>,
@@ -110,6 +113,15 @@ pub struct Job {
     /// If the outputs are temporary, the names of the jobs in the batch file that read them. Since batch format 6.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub temporary_for: Option<Vec<String>>,
+    /// Unknown if the job has no files. Since batch format 6.
+    #[serde(skip_serializing_if = "ProjectDir::is_unknown")]
+    pub project_dir: ProjectDir,
+    /// Those of the shared inputs, and of the outputs that the tasks get from other jobs. Since batch format 6.
+    #[serde(skip_serializing_if = "TranslatedPaths::is_empty")]
+    pub translated_paths: TranslatedPaths,
+    /// The optional outputs that predecessors left out in an earlier run, if `--only` skips those. Since batch format 6.
+    #[serde(with = "as_text", skip_serializing_if = "BTreeSet::is_empty")]
+    pub omitted_paths: BTreeSet<Vec<u8>>,
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -182,10 +194,7 @@ impl Checkpoint {
     /// Expands the checkpoint's path for one task. Fails if the result is outside the task directory.
     pub fn expand_path(&self, values: &[Vec<u8>], task_number: u64) -> Result<Vec<u8>, CheckpointError> {
         let path = self.path.expand_text(values, task_number);
-        // Reuse the validation of input paths. A nonzero `prefix_len` means that the path contains the `/./` marker,
-        // which is not allowed here.
-        let input = DeclaredInput::new(&path, false).ok().filter(|input| input.prefix_len == 0);
-        input.map(|input| input.local_path).ok_or(CheckpointError::OutsideTaskDir { path })
+        parse_task_path(&path).map_err(|_| CheckpointError::OutsideTaskDir { path })
     }
 }
 
@@ -321,6 +330,11 @@ impl JobValues {
         if let Self::Deferred(deferred) = self { deferred.can_expand(template) } else { true }
     }
 
+    /// Returns `true` if the rows come from an axis that may find nothing.
+    pub(crate) fn has_optional_rows(&self) -> bool {
+        matches!(self, Self::Deferred(deferred) if deferred.definition.has_optional_axis())
+    }
+
     pub fn is_deferred(&self) -> bool {
         matches!(self, Self::Deferred(_))
     }
@@ -345,11 +359,11 @@ pub struct EnvVar {
 #[serde(rename_all = "snake_case")]
 pub enum InputSpec {
     /// A file, directory or glob pattern that keeps its relative path in the task directory.
-    Path(Template),
+    Path(PathTemplate),
     /// A file or directory that has a different path in the task directory.
     Mapped {
         /// The local path.
-        from: Template,
+        from: PathTemplate,
         /// The path in the task directory.
         to: Template,
     },
@@ -359,12 +373,50 @@ pub enum InputSpec {
     /// The outputs of the tasks that the task waits for through one of its job's dependencies.
     PartnerOutputs { dependency_index: usize },
     /// What `--only` turns [`Self::PartnerOutputs`] into: the key of each row, and the paths for each key.
-    PathsByKey { keys: Vec<u32>, paths: Vec<Vec<Template>> },
+    PathsByKey { keys: Vec<u32>, paths: Vec<Vec<PathTemplate>> },
 }
 
 impl InputSpec {
-    pub fn path(&self) -> Option<&Template> {
+    pub fn path(&self) -> Option<&PathTemplate> {
         if let Self::Path(path) = self { Some(path) } else { None }
+    }
+
+    /// Like [`Self::path`], but also returns the local path of a renamed input.
+    pub fn source(&self) -> Option<&PathTemplate> {
+        if let Self::Path(path) | Self::Mapped { from: path, .. } = self { Some(path) } else { None }
+    }
+
+    /// Returns the local files that the input names for one task.
+    pub fn expand(
+        &self,
+        values: &[Vec<u8>],
+        number: u64,
+        project: &ProjectDir,
+    ) -> Result<Vec<DeclaredInput>, PathError> {
+        match self {
+            Self::JobOutputs(_) | Self::PartnerOutputs { .. } => Ok(Vec::new()),
+            Self::Path(path) => path.inputs(values, number, project),
+            Self::PathsByKey { keys, paths } => {
+                let mut inputs = Vec::new();
+                for path in &paths[keys[number as usize - 1] as usize] {
+                    inputs.extend(path.inputs(&[], 1, project)?);
+                }
+                Ok(inputs)
+            }
+            Self::Mapped { from, to } => {
+                let (source, destination) = (from.expand_text(values, number), to.expand_text(values, number));
+                if from.is_skipped(&source, values, number)? {
+                    return Ok(Vec::new());
+                }
+                PathTemplate::from(to.clone()).is_skipped(&destination, values, number)?;
+                let source = project.relativize(&source, /* is_glob */ false);
+                Ok(vec![DeclaredInput {
+                    destination: Some(parse_task_path(&destination)?),
+                    is_optional: from.is_optional,
+                    ..DeclaredInput::from_any_path(&source)?
+                }])
+            }
+        }
     }
 }
 
@@ -453,6 +505,14 @@ impl Job {
         })
     }
 
+    /// Returns the file that is a task's stdin, or that its stdin is a chunk of. `/dev/null` exists on every host.
+    pub fn stdin_input(&self, values: &[Vec<u8>], number: u64) -> Result<Option<DeclaredInput>, PathError> {
+        match self.stdin.file().map(|file| file.expand_text(values, number)) {
+            Some(path) if path != b"/dev/null" => DeclaredInput::from_any_path(&path).map(Some),
+            _ => Ok(None),
+        }
+    }
+
     /// Returns `true` if the job declares any inputs, outputs or checkpoint.
     pub fn has_files(&self) -> bool {
         !self.inputs.is_empty() || self.has_output_files() || self.has_shared_inputs() || self.checkpoint.is_some()
@@ -488,12 +548,15 @@ pub fn expand_command(
 ) -> Vec<CommandArg> {
     match run {
         RunSpec::Command(args) => args.iter().flat_map(|arg| arg.expand_args(values, task_number)).collect(),
-        RunSpec::Shell(script) => {
-            let program = interpreter.map_or("/bin/sh", |interpreter| &interpreter.program);
-            let options = interpreter.iter().flat_map(|interpreter| &interpreter.options).map(String::as_str);
-            let args = [program].into_iter().chain(options).chain(["-c"]).map(|arg| CommandArg::from(arg.as_bytes()));
-            args.chain([script.expand(values, task_number)]).collect()
-        }
+        RunSpec::Shell(script) => shell_args(interpreter, script.expand(values, task_number)),
         RunSpec::Kernel(_) | RunSpec::KernelPerTask { .. } => Vec::new(),
     }
+}
+
+/// Returns the program and the arguments that run a script.
+pub(super) fn shell_args(interpreter: Option<&Interpreter>, script: CommandArg) -> Vec<CommandArg> {
+    let program = interpreter.map_or("/bin/sh", |interpreter| &interpreter.program);
+    let options = interpreter.iter().flat_map(|interpreter| &interpreter.options).map(String::as_str);
+    let args = [program].into_iter().chain(options).chain(["-c"]).map(|arg| CommandArg::from(arg.as_bytes()));
+    args.chain([script]).collect()
 }

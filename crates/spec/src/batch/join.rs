@@ -20,17 +20,20 @@ pub enum JoinError {
 
 /// Checks that each row has a partner in a per-task dependency. Returns the join if the dependency has key columns.
 ///
-/// Each job is given as its name and its array.
+/// Each job is given as its name and its array. If the upstream job `has_optional_rows`, a row may lack a partner.
 pub(crate) fn join_rows(
     dependency: &JobDependency,
     (job, array): (&str, &TaskArray),
     (upstream, upstream_array): (&str, &TaskArray),
+    has_optional_rows: bool,
 ) -> Result<Option<KeyJoin>, JoinError> {
     let (job, upstream) = (job.to_owned(), upstream.to_owned());
     let (count, upstream_count) = (array.count(), upstream_array.count());
     if dependency.by.is_empty() {
         return if count == upstream_count {
             Ok(None)
+        } else if upstream_count == 0 && has_optional_rows {
+            Ok(Some(KeyJoin::new(Vec::new(), vec![0; count as usize])))
         } else {
             Err(JoinError::UnequalCounts { job, count, upstream, upstream_count })
         };
@@ -44,13 +47,14 @@ pub(crate) fn join_rows(
         let next_key = keys_by_values.len() as u32;
         upstream_keys.push(*keys_by_values.entry(values).or_insert(next_key));
     }
+    let key_without_partners = has_optional_rows.then_some(keys_by_values.len() as u32);
     let mut keys = Vec::new();
     for values in array.project(dependency.by.iter().map(|column| column.position).collect()) {
-        let Some(key) = keys_by_values.get(&values) else {
+        let Some(key) = keys_by_values.get(&values).copied().or(key_without_partners) else {
             let key = describe_key(&dependency.by, &values);
             return Err(JoinError::NoPartner { job, number: keys.len() + 1, key, upstream });
         };
-        keys.push(*key);
+        keys.push(key);
     }
     Ok(Some(KeyJoin::new(upstream_keys, keys)))
 }

@@ -5,6 +5,8 @@
 //!
 //! # Layout
 //! - [`job`]: a job's command, files and resource request.
+//! - [`path_template`]: the path of an input or an output. [`row_paths`]: confines those that other jobs provide.
+//! - [`translate`]: makes a command name the task's copies of files with absolute paths.
 //! - [`builder`]: job defaults and validation.
 //! - [`limits`]: cores, memory and timeouts that depend on a task's row.
 //! - [`service`]: settings of long-running services.
@@ -29,7 +31,10 @@ pub mod limits;
 pub mod lists;
 pub mod output;
 pub mod packing;
+pub mod path_template;
+pub mod row_paths;
 pub mod service;
+pub mod translate;
 pub mod update;
 
 use std::collections::BTreeMap;
@@ -50,6 +55,7 @@ pub use job::{Checkpoint, InputSpec, Job, JobValues, ProjectSync, ReusePolicy, R
 pub use limits::LimitTemplates;
 pub use lists::{ListSource, ListSourceKind, ValueLists};
 pub use output::{OutputSettings, ProgressMode};
+pub use path_template::PathTemplate;
 pub use service::ServiceSettings;
 
 /// Default grace period between SIGTERM and SIGKILL when a task is stopped.

@@ -4,7 +4,7 @@
 //! Numeric ranges are stored by their endpoints, and are never expanded into lists. The paths in `lines` and `glob`
 //! axes are resolved against the base and home directories in an [`Anchor`].
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::io;
 use std::os::unix::ffi::OsStringExt;
 
@@ -20,7 +20,7 @@ use toml::de::DeValue;
 use super::LegacyBatchFile;
 use super::names::JobNameIndex;
 use crate::batch::deferred::{Axis, AxisSource};
-use crate::batch::file_query::{FileQuery, FileQueryError, FileQueryKind};
+use crate::batch::file_query::{FileQuery, FileQueryError, FileQueryKind, PathSyntax};
 use crate::batch::{AxisValues, InterpolatedRange};
 use crate::glob::LocalFiles;
 
@@ -29,9 +29,9 @@ const AXIS_KINDS: [(&str, &[&str]); 7] = [
     ("range", &["step"]),
     ("linear", &["count"]),
     ("geometric", &["count"]),
-    ("lines", &["from"]),
-    ("glob", &["from"]),
-    ("table", &["from", "separator"]),
+    ("lines", &["from", "optional", "comment"]),
+    ("glob", &["from", "optional"]),
+    ("table", &["from", "optional", "separator", "comment"]),
     ("job", &[]),
 ];
 
@@ -51,7 +51,21 @@ impl DeclaredAxis {
 /// The keys of a table that defines an axis, such as `{ range = [1, 9] }`.
 const AXIS_SCHEMA: SectionSchema = SectionSchema {
     name: "an array axis",
-    keys: &["range", "step", "linear", "geometric", "count", "lines", "glob", "table", "separator", "from", "job"],
+    keys: &[
+        "range",
+        "step",
+        "linear",
+        "geometric",
+        "count",
+        "lines",
+        "glob",
+        "table",
+        "separator",
+        "comment",
+        "from",
+        "optional",
+        "job",
+    ],
     aliases: &[],
     suggestions: &[
         ("file", "lines"),
@@ -62,6 +76,7 @@ const AXIS_SCHEMA: SectionSchema = SectionSchema {
         ("sep", "separator"),
         ("delimiter", "separator"),
         ("colsep", "separator"),
+        ("comments", "comment"),
     ],
 };
 
@@ -86,6 +101,8 @@ pub(super) struct AxisLoader<'a> {
     legacy_axes: Option<VecDeque<Vec<Vec<u8>>>>,
     /// Whether numbers are passed to tasks exactly as they were written, instead of being normalized.
     keeps_numbers_verbatim: bool,
+    /// About the values that were read from files. Several axes may read the same file.
+    pub(super) warnings: BTreeSet<String>,
 }
 
 impl<'a> AxisLoader<'a> {
@@ -98,6 +115,7 @@ impl<'a> AxisLoader<'a> {
             job_names,
             legacy_axes: legacy_file.map(|file| file.external_axes.clone()),
             keeps_numbers_verbatim,
+            warnings: BTreeSet::new(),
         }
     }
 
@@ -165,7 +183,15 @@ impl<'a> AxisLoader<'a> {
         };
         let path = section.path(kind)?;
         let path = self.anchor.expand_tilde(&path).unwrap_or(path);
-        let query = FileQuery { kind: query_kind, path: path.into_os_string().into_vec() };
+        let query = FileQuery {
+            kind: query_kind,
+            path: path.into_os_string().into_vec(),
+            is_optional: section.boolean("optional") == Some(true),
+            comment: section.string("comment"),
+        };
+        if query.is_optional && !section.has_key("from") {
+            section.reject_value("optional", "optional has no effect without from", "remove this key");
+        }
         if let Some(legacy_axes) = &mut self.legacy_axes {
             return Some(DeclaredAxis::known(name, AxisValues::List(legacy_axes.pop_front()?)));
         }
@@ -173,8 +199,11 @@ impl<'a> AxisLoader<'a> {
         if section.has_key("from") {
             axis = Axis::new(name, AxisSource::Outputs { job: self.read_job(section, "from")?, query: query.clone() });
         } else {
-            match query.run(&LocalFiles(self.anchor.base_dir)) {
-                Ok(values) => axis.set_values(values),
+            match query.run(&LocalFiles(self.anchor.base_dir), PathSyntax::Exact) {
+                Ok((values, warnings)) => {
+                    axis.set_values(values);
+                    self.warnings.extend(warnings);
+                }
                 Err(error) => section.reject_value(kind, error.to_string(), self.query_hint(&error)),
             }
         }

@@ -1,4 +1,4 @@
-//! Reads the keys that connect a job to others: `after` and `inputs`.
+//! Reads the keys that connect a job to others: `after`, `inputs` and `outputs`.
 
 use std::ops::Range;
 
@@ -12,14 +12,17 @@ use toml::de::DeValue;
 
 use super::job::JobReader;
 use crate::batch::job::EnvVar;
-use crate::batch::{InputSpec, RunSpec};
+use crate::batch::{InputSpec, PathTemplate, RunSpec};
 
 const INPUT_SCHEMA: SectionSchema = SectionSchema {
     name: "an input",
-    keys: &["from", "to", "job", "by"],
+    keys: &["path", "from", "to", "optional", "job", "by"],
     aliases: &[],
-    suggestions: &[("path", "from")],
+    suggestions: &[("file", "path")],
 };
+const OUTPUT_SCHEMA: SectionSchema =
+    SectionSchema { name: "an output", keys: &["path", "optional"], aliases: &[], suggestions: &[("file", "path")] };
+const INVALID_INPUT: &str = "an input must be a path, { path = … }, { from = …, to = … } or { job = … }";
 const DEPENDENCY_SCHEMA: SectionSchema = SectionSchema {
     name: "an 'after' entry",
     keys: &["job", "each", "by", "when"],
@@ -44,40 +47,74 @@ impl JobReader<'_, '_, '_> {
 
     fn read_input(&mut self, item: &Spanned<DeValue<'_>>) -> Option<InputSpec> {
         match item.get_ref() {
-            DeValue::String(text) => self.parse_path(text, item.span()).map(InputSpec::Path),
+            DeValue::String(text) => self.parse_path(text, item.span()).map(|path| InputSpec::Path(path.into())),
             DeValue::Table(_) => {
                 let mut table = SectionReader::open_value(&INPUT_SCHEMA, item, self.section.errors())?;
+                let path = table.string("path");
+                let is_optional = table.boolean("optional") == Some(true);
                 let from = table.string("from");
                 let to = table.string("to");
                 let job_name = table.string("job");
                 let by = read_key_columns(&mut table);
-                match (from, to, job_name) {
-                    (None, None, Some(job_name)) if self.job_names.service_ports.contains_key(&job_name) => {
+                match (path, from, to, job_name) {
+                    (Some(path), None, None, None) if by.is_empty() => Some(InputSpec::Path(PathTemplate {
+                        template: self.parse_path(&path, item.span())?,
+                        is_optional,
+                    })),
+                    (None, None, None, Some(_)) if is_optional => {
+                        let hint = "remove the key: the task gets whichever outputs the job has produced";
+                        self.report(item.span(), "optional cannot be used with job", hint);
+                        None
+                    }
+                    (None, None, None, Some(job_name)) if self.job_names.service_ports.contains_key(&job_name) => {
                         let hint =
                             "its outputs are downloaded when it stops, and it stops only after this job finishes";
                         self.report(item.span(), format!("service '{job_name}' cannot be an input"), hint);
                         None
                     }
-                    (None, None, Some(job_name)) => {
+                    (None, None, None, Some(job_name)) => {
                         let job = self.job_names.resolve(&job_name, item.span(), self.section.errors())?;
                         Some(self.job_input(job, by, item.span()))
                     }
-                    (Some(from), Some(to), None) if by.is_empty() => {
+                    (None, Some(from), Some(to), None) if by.is_empty() => {
                         let from = self.parse_path(&from, item.span());
                         let to = self.parse_template(&to, item.span());
-                        Some(InputSpec::Mapped { from: from?, to: to? })
+                        Some(InputSpec::Mapped { from: PathTemplate { template: from?, is_optional }, to: to? })
                     }
                     _ => {
-                        self.report(item.span(), "an input must be a path, { from = …, to = … } or { job = … }", "");
+                        self.report(item.span(), INVALID_INPUT, "");
                         None
                     }
                 }
             }
             _ => {
-                self.report(item.span(), "an input must be a path, { from = …, to = … } or { job = … }", "");
+                self.report(item.span(), INVALID_INPUT, "");
                 None
             }
         }
+    }
+
+    pub(super) fn read_outputs(&mut self) -> Vec<PathTemplate> {
+        let items = self.section.value("outputs").and_then(|value| value.get_ref().as_array());
+        if let Some(items) = items.filter(|items| items.iter().any(|item| item.get_ref().is_table())) {
+            return items.iter().filter_map(|item| self.read_output(item)).collect();
+        }
+        let texts = self.section.strings("outputs").unwrap_or_default();
+        texts.iter().filter_map(|text| Some(self.parse_path(text.get_ref(), text.span())?.into())).collect()
+    }
+
+    fn read_output(&mut self, item: &Spanned<DeValue<'_>>) -> Option<PathTemplate> {
+        let (path, is_optional) = if item.get_ref().is_table() {
+            let mut table = SectionReader::open_value(&OUTPUT_SCHEMA, item, self.section.errors())?;
+            (table.string("path"), table.boolean("optional") == Some(true))
+        } else {
+            (item.get_ref().as_str().map(str::to_owned), false)
+        };
+        let Some(path) = path else {
+            self.report(item.span(), "an output must be a path, or { path = …, optional = true }", "");
+            return None;
+        };
+        Some(PathTemplate { template: self.parse_path(&path, item.span())?, is_optional })
     }
 
     /// Returns the input for the outputs of `job`, and adds the dependency that a join implies.

@@ -3,11 +3,11 @@
 use std::cell::OnceCell;
 use std::ops::Range;
 
+use titan_config::Diagnostic;
 use titan_config::templates::Template;
 use titan_config::toml_file::anchor::Anchor;
 use titan_config::toml_file::{ErrorCollector, SectionReader, SectionSchema};
-use titan_config::{Diagnostic, ValueError};
-use titan_manager::{JobDependency, RerunPolicy};
+use titan_manager::JobDependency;
 use toml::Spanned;
 use toml::de::DeValue;
 
@@ -22,7 +22,9 @@ use crate::batch::deferred::DeferredArray;
 use crate::batch::file_query::FileQueryKind;
 use crate::batch::job::EnvVar;
 use crate::batch::{FrontEnd, JobBuilder, JobValues, LimitTemplates, StdinSpec, TaskArray, Workdir};
+use crate::option_parsers::parse_rerun;
 use crate::paths::path_from_bytes;
+use crate::project_dir::ProjectDir;
 
 const JOB_SCHEMA: SectionSchema = SectionSchema {
     name: "[[job]]",
@@ -94,6 +96,7 @@ pub(super) struct JobReader<'t, 'p, 'n> {
     pub(super) job_names: &'n JobNameIndex,
     /// The base and home directories against which local paths are resolved.
     pub(super) anchor: Anchor<'n>,
+    project_dir: &'n ProjectDir,
     pub(super) scope: TemplateScope<'n>,
     /// The dependencies that were read so far, each with the span that it comes from.
     pub(super) dependencies: Vec<(JobDependency, Range<usize>)>,
@@ -106,6 +109,7 @@ pub(super) struct FileScope<'n> {
     pub(super) defaults: &'n InheritableSettings,
     pub(super) variables: &'n Variables,
     pub(super) anchor: Anchor<'n>,
+    pub(super) project_dir: &'n ProjectDir,
 }
 
 impl<'n> FileScope<'n> {
@@ -115,14 +119,14 @@ impl<'n> FileScope<'n> {
         mut section: SectionReader<'t, 'p>,
         scope: TemplateScope<'n>,
     ) -> JobReader<'t, 'p, 'n> {
-        let Self { job_names, variables, anchor, .. } = self;
+        let Self { job_names, variables, anchor, project_dir, .. } = self;
         let scope = TemplateScope {
             variables: Some(variables),
             is_lenient: section.errors().is_lenient(),
             ports_by_service: Some(&job_names.service_ports),
             ..scope
         };
-        let mut reader = JobReader { section, job_names, anchor, scope, dependencies: Vec::new() };
+        let mut reader = JobReader { section, job_names, anchor, project_dir, scope, dependencies: Vec::new() };
         reader.read_after_key();
         reader
     }
@@ -206,6 +210,7 @@ pub(super) fn read<'t>(
             columns: Vec::new(),
             variables: file.variables.names(),
             implied_dependencies,
+            ..DeferredArray::default()
         }),
     };
     let mut entry = reader.build(builder, spans, initial_error_count);
@@ -220,19 +225,12 @@ pub(super) fn read<'t>(
     Some(entry)
 }
 
-fn parse_rerun(text: &str) -> Result<RerunPolicy, ValueError> {
-    match text {
-        "anytime" => Ok(RerunPolicy::Anytime),
-        "lost" => Ok(RerunPolicy::Lost),
-        _ => Err(ValueError::new("unknown mode", "expected \"anytime\" or \"lost\"")),
-    }
-}
-
 impl JobReader<'_, '_, '_> {
     /// Builds the job, and reports each error at the key that caused it.
     ///
     /// `initial_error_count` is the number of errors that had been reported before this job was read.
     pub(super) fn build(mut self, builder: JobBuilder, spans: JobSpans, initial_error_count: usize) -> JobEntry {
+        let builder = JobBuilder { project_dir: self.project_dir.clone(), ..builder };
         let (job, build_errors) = builder.build_partial(FrontEnd::BatchFile);
         let mut is_valid = self.section.errors().count() == initial_error_count;
         for JobError { option, kind } in build_errors {
@@ -369,10 +367,5 @@ impl JobReader<'_, '_, '_> {
 
     pub(super) fn report(&mut self, span: Range<usize>, message: impl Into<String>, hint: impl Into<String>) {
         self.section.errors().add(span, message, hint);
-    }
-
-    pub(super) fn read_outputs(&mut self) -> Vec<Template> {
-        let Some(texts) = self.section.strings("outputs") else { return Vec::new() };
-        texts.iter().filter_map(|text| self.parse_path(text.get_ref(), text.span())).collect()
     }
 }

@@ -52,7 +52,12 @@ pub(super) fn check_or_defer(entries: &mut [JobEntry], index: usize, errors: &mu
             && dependency.is_per_task
             && entry.is_valid
             && upstream.is_valid
-            && let Err(error) = join_rows(dependency, (&entry.job.name, array), (&upstream.job.name, upstream_array))
+            && let Err(error) = join_rows(
+                dependency,
+                (&entry.job.name, array),
+                (&upstream.job.name, upstream_array),
+                /* has_optional_rows */ false,
+            )
         {
             let hint = match error {
                 JoinError::UnequalCounts { .. } => "each = true requires both jobs to have the same number of tasks",

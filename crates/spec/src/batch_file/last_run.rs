@@ -10,8 +10,9 @@ use titan_config::values::combine::ValueRow;
 use titan_manager::journal::{CommittedContent, CommittedFile};
 use titan_proto::files::OutputPattern;
 
+use crate::batch::{Job, PathTemplate};
 use crate::glob::{FileTree, LocalFiles};
-use crate::paths::{DeclaredOutput, path_from_bytes};
+use crate::paths::{declaration_of, path_from_bytes};
 
 #[derive(Debug, Default)]
 pub struct LastRun {
@@ -22,9 +23,19 @@ pub struct LastRun {
 
 impl LastRun {
     /// Replaces a declared output of a row, which may be a directory or a glob, with the files that the row produced.
-    pub(super) fn narrow(&self, output: Template, row: &ValueRow, base_dir: &Path) -> Vec<Template> {
-        let Ok(declared) = DeclaredOutput::new(&output.expand_path(&[], 1), output.has_glob()) else {
-            return vec![output];
+    pub(super) fn narrow(
+        &self,
+        job: &Job,
+        output: &PathTemplate,
+        row: &ValueRow,
+        number: u64,
+        base_dir: &Path,
+    ) -> Vec<PathTemplate> {
+        let unchanged = vec![PathTemplate { template: output.bind(row, number), is_optional: output.is_optional }];
+        let declared = match output.outputs(row, number, &job.project_dir).map(|mut all| all.pop()) {
+            Ok(Some(declared)) => declared,
+            Ok(None) => return Vec::new(),
+            Err(_) => return unchanged,
         };
         let pattern = OutputPattern { text: declared.local_pattern(), is_glob: true };
         let mut paths = Vec::new();
@@ -34,14 +45,14 @@ impl LastRun {
                 file.content.is_directory() && path.read_dir().is_ok_and(|mut names| names.next().is_some());
             // An absent file is listed, so that it causes an error.
             let is_listed = path.exists() || self.absent_paths.contains(&file.path);
-            if file.content != CommittedContent::Deleted && is_listed && !has_contents {
-                let (local_dir, task_path) = file.path.split_at(file.prefix_len as usize);
+            if file.content.exists() && is_listed && !has_contents {
                 let mut template = Template::default();
-                template.push_placeholder(Placeholder::Constant([local_dir, b"./", task_path].concat()));
-                paths.push(template);
+                template.push_placeholder(Placeholder::Constant(declaration_of(&file.path, file.prefix_len as usize)));
+                paths.push(template.into());
             }
         }
-        if paths.is_empty() { vec![output] } else { paths }
+        let is_omitted = output.is_optional && self.outputs_by_row.contains_key(row);
+        if paths.is_empty() && !is_omitted { unchanged } else { paths }
     }
 
     pub(super) fn tree<'a>(&self, base_dir: &'a Path) -> impl FileTree + use<'a> {
@@ -51,7 +62,14 @@ impl LastRun {
             .flatten()
             .filter(|file| !file.content.is_unchanged() && file.content != CommittedContent::Deleted);
         let paths = written.flat_map(|file| path_from_bytes(&file.path).ancestors()).map(|path| base_dir.join(path));
-        CurrentOutputs { files: LocalFiles(base_dir), paths: paths.collect() }
+        let omitted_paths = self.omitted_paths().map(|path| base_dir.join(path_from_bytes(path))).collect();
+        CurrentOutputs { files: LocalFiles(base_dir), paths: paths.collect(), omitted_paths }
+    }
+
+    /// Returns the optional outputs that the tasks have left out.
+    pub(super) fn omitted_paths(&self) -> impl Iterator<Item = &Vec<u8>> {
+        let files = self.outputs_by_row.values().flatten();
+        files.filter(|file| file.content == CommittedContent::Omitted).map(|file| &file.path)
     }
 }
 
@@ -60,6 +78,7 @@ struct CurrentOutputs<'a> {
     files: LocalFiles<'a>,
     /// The outputs and their ancestors.
     paths: BTreeSet<PathBuf>,
+    omitted_paths: BTreeSet<PathBuf>,
 }
 
 impl FileTree for CurrentOutputs<'_> {
@@ -79,6 +98,7 @@ impl FileTree for CurrentOutputs<'_> {
     }
 
     fn open(&self, path: &[u8]) -> io::Result<File> {
-        self.files.open(path)
+        let is_omitted = self.omitted_paths.contains(&self.files.0.join(path_from_bytes(path)));
+        if is_omitted { Err(io::ErrorKind::NotFound.into()) } else { self.files.open(path) }
     }
 }

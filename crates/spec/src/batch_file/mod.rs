@@ -18,6 +18,7 @@
 //! - [`output_index`]: checks the files of each job against the outputs of the others.
 //! - [`dependency_graph`]: transitive dependency queries.
 //! - [`requests`]: detects resource requests that no host can satisfy.
+//! - [`outside_paths`]: tells each job about the paths outside the project that other jobs declare.
 //! - [`temporary`]: finds the jobs that read temporary outputs.
 //! - [`symlinks`]: finds outputs that are read through symlinks. [`path_shape`]: compares paths with placeholders.
 //! - [`select`]: selects some jobs or tasks. [`last_run`]: the outputs that they get from the other jobs.
@@ -31,6 +32,7 @@ mod joins;
 pub mod last_run;
 mod names;
 mod output_index;
+mod outside_paths;
 mod path_shape;
 mod requests;
 mod run;
@@ -62,6 +64,7 @@ use toml::de::DeValue;
 
 use crate::batch::{BatchFileInfo, Job, JobValues, TaskArray};
 use crate::hosts::StaticHostInfo;
+use crate::project_dir::ProjectDir;
 use array::Columns;
 use axis::AxisLoader;
 use job::FileScope;
@@ -69,6 +72,9 @@ use variables::Variables;
 
 /// Maximum number of tasks in a job, unless the user passes `--yes`.
 pub(crate) const MAX_TASKS_WITHOUT_CONFIRMATION: u64 = 10_000_000;
+
+/// How a batch file declares an optional input or output, for hints.
+pub const OPTIONAL_PATH_SYNTAX: &str = "{ path = \"…\", optional = true }";
 
 /// Maximum size of a batch file. This is enough for about half a million jobs.
 const MAX_FILE_BYTES: u64 = 64 << 20;
@@ -278,7 +284,14 @@ pub fn parse(path: &Path, file_name: &str, text: &str, context: &BatchFileContex
     let anchor = Anchor { base_dir: &base_dir, home };
     let mut axis_loader = AxisLoader::new(anchor, &job_names, context.legacy_file.as_ref());
     let arrays = array::read_all(&jobs, services.len(), &mut axis_loader, &variables.names(), &mut errors);
-    let scope = FileScope { job_names: &job_names, defaults: &defaults, variables: &variables, anchor };
+    let project_dir = ProjectDir::find(&base_dir);
+    let scope = FileScope {
+        job_names: &job_names,
+        defaults: &defaults,
+        variables: &variables,
+        anchor,
+        project_dir: &project_dir,
+    };
     let services: Option<Vec<JobEntry>> =
         services.iter().map(|service| service::read(service, scope, &mut errors)).collect();
     let jobs: Option<Vec<JobEntry>> =
@@ -289,8 +302,10 @@ pub fn parse(path: &Path, file_name: &str, text: &str, context: &BatchFileContex
     let entries =
         entries.map_or_else(Vec::new, |entries| validate::validate_and_sort(entries, anchor, context, &mut errors));
     let is_checkable = errors.count() == 0 && context.legacy_file.is_none();
-    let warnings =
-        if is_checkable { symlinks::check(&entries, &base_dir, context.is_detached, &mut errors) } else { Vec::new() };
+    let mut warnings: Vec<String> = axis_loader.warnings.iter().map(|warning| format!("warning: {warning}")).collect();
+    if is_checkable {
+        warnings.extend(symlinks::check(&entries, &base_dir, context.is_detached, &mut errors));
+    }
     BatchFile { name, base_dir, entries, warnings, file_name: file_name.to_owned(), text: text.to_owned() }
         .into_result(errors)
 }

@@ -14,13 +14,13 @@ use titan_config::toml_file::{ErrorCollector, SpannedError};
 use titan_proto::files::OutputPattern;
 
 use super::dependency_graph::DependencyGraph;
-use super::{InlinedFile, JobEntry};
-use crate::batch::{InputSpec, Job};
+use super::{InlinedFile, JobEntry, OPTIONAL_PATH_SYNTAX};
+use crate::batch::{InputSpec, Job, PathTemplate};
 use crate::glob::{self, LocalFiles};
-use crate::paths::{DeclaredInput, DeclaredOutput, contains_slash_dot_slash, path_to_bytes, printable_path};
+use crate::paths::{DeclaredInput, PathError, declaration_of, path_to_bytes, printable_path};
 
 /// Maximum number of tasks per job whose files are checked. Any further tasks are skipped.
-const MAX_CHECKED_TASKS: u64 = 100_000;
+pub(super) const MAX_CHECKED_TASKS: u64 = 100_000;
 /// Maximum number of tasks per job whose glob outputs are checked. This limit is lower because each pattern is compared
 /// with each input.
 const MAX_CHECKED_GLOB_TASKS: u64 = 1_000;
@@ -86,7 +86,7 @@ impl OutputIndex {
         &mut self,
         entries: &[JobEntry],
         job_index: usize,
-        template: &Template,
+        template: &PathTemplate,
         span: &Range<usize>,
     ) -> Option<SpannedError> {
         let entry = &entries[job_index];
@@ -108,15 +108,20 @@ impl OutputIndex {
         self.is_complete &= count <= max_tasks;
         for task_index in 0..count.min(max_tasks) as u32 {
             let (values, task_number) = entry.task_values_and_number(task_index);
-            let output = match DeclaredOutput::new(&template.expand_path(&values, task_number), is_glob) {
-                Ok(output) => output,
-                Err(error) => return Some(make_error(error.to_string(), "")),
+            let output = match template.outputs(&values, task_number, &entry.job.project_dir).map(|mut all| all.pop()) {
+                Ok(Some(output)) => output,
+                Ok(None) => continue,
+                Err(error) => {
+                    let (message, hint) = describe(&error, template, task_number);
+                    return Some(make_error(message, &hint));
+                }
             };
             if is_glob {
-                // Index the pattern only if its matches are downloaded directly into the base directory.
+                // Index the pattern only if its matches have no anchor.
                 if output.local_dir.as_os_str().is_empty() {
-                    self.add_dir_writer(output.pattern.literal_prefix(), job_index);
-                    self.glob_outputs.push((output.pattern, job_index));
+                    let pattern = OutputPattern { text: output.local_pattern(), is_glob };
+                    self.add_dir_writer(pattern.literal_prefix(), job_index);
+                    self.glob_outputs.push((pattern, job_index));
                 } else {
                     self.is_complete = false;
                 }
@@ -206,25 +211,29 @@ impl OutputIndex {
     ) {
         let entry = &entries[job_index];
         let spans = entry.spans.inputs.iter().cloned().chain(std::iter::repeat(0..0));
-        let stdin = entry.job.stdin.file();
-        let stdin = stdin.map(|stdin| (InputTemplate::Stdin(stdin), entry.spans.value_span("stdin")));
-        let inputs = entry.job.inputs.iter().zip(spans).filter_map(|(input, span)| match input {
-            InputSpec::JobOutputs(_) | InputSpec::PartnerOutputs { .. } | InputSpec::PathsByKey { .. } => None,
-            InputSpec::Path(path) => Some((InputTemplate::Path(path), span)),
-            InputSpec::Mapped { from, to } => Some((InputTemplate::Mapped { from, to }, span)),
-        });
-        for (template, span) in inputs.chain(stdin) {
-            let (InputTemplate::Path(path) | InputTemplate::Mapped { from: path, .. } | InputTemplate::Stdin(path)) =
-                template;
+        let stdin = entry.job.stdin.file().map(|file| (None, file, entry.spans.value_span("stdin")));
+        let inputs = entry.job.inputs.iter().zip(spans);
+        let inputs = inputs.filter_map(|(input, span)| Some((Some(input), &input.source()?.template, span)));
+        for (input, path, span) in inputs.chain(stdin) {
+            if matches!(input, Some(InputSpec::Mapped { .. })) && path.has_glob() {
+                errors.add(span, "a glob pattern cannot be renamed with 'to'", "specify a single file or directory");
+                continue;
+            }
             if !entry.job.values.can_expand(path) {
                 continue;
             }
             for task_index in 0..entry.array().count().min(MAX_CHECKED_TASKS) as u32 {
                 let (values, task_number) = entry.task_values_and_number(task_index);
-                let result = template.expand(&values, task_number).and_then(|input| match input {
-                    Some(input) => self.check_input(entries, &input, job_index, base_dir),
-                    None => Ok(()),
-                });
+                let files = match input {
+                    Some(input) => input.expand(&values, task_number, &entry.job.project_dir),
+                    None => entry.job.stdin_input(&values, task_number).map(Vec::from_iter),
+                };
+                let check = |file: &DeclaredInput| self.check_input(entries, file, job_index, base_dir);
+                let result = match files {
+                    Ok(files) => files.iter().try_for_each(check),
+                    Err(error) if input.is_some() => Err(describe(&error, path, task_number)),
+                    Err(error) => Err((error.to_string(), String::new())),
+                };
                 if let Err((message, hint)) = result {
                     let hint =
                         if hint.is_empty() && path.has_placeholders() { format!("in row {task_number}") } else { hint };
@@ -251,8 +260,7 @@ impl OutputIndex {
             is_in_output() || partial_producers.iter().chain(&self.unknown_output_jobs).any(is_dependency)
         };
         for DeclaredInput { local_path, prefix_len, .. } in job.shared_inputs.extract_if(.., is_produced) {
-            let (local_dir, task_path) = local_path.split_at(prefix_len);
-            job.inputs.push(InputSpec::Path(Template::from(&[local_dir, b"./", task_path].concat()[..])));
+            job.inputs.push(InputSpec::Path(Template::from(&declaration_of(&local_path, prefix_len)[..]).into()));
         }
     }
 
@@ -298,7 +306,7 @@ impl OutputIndex {
             }
             // Accept the input if the index may be missing its producer, or if the input already exists. A glob is not
             // expanded until its task is ready, so it does not have to match anything yet.
-            None if !self.is_complete || input.is_glob || exists_locally() => Ok(()),
+            None if !self.is_complete || input.is_glob || input.is_optional || exists_locally() => Ok(()),
             // A dependency whose outputs are unknown might produce the file.
             None if self
                 .unknown_output_jobs
@@ -310,7 +318,10 @@ impl OutputIndex {
             }
             // Once the budget is spent, the search for a producer is incomplete.
             None if self.comparisons_remaining.get() == 0 => Ok(()),
-            None => Err((format!("'{printable_path}' does not exist, and no job produces it"), String::new())),
+            None => Err((
+                format!("'{printable_path}' does not exist on the local machine, and no job produces it"),
+                String::new(),
+            )),
         }
     }
 
@@ -354,42 +365,15 @@ fn exists_locally(input: &DeclaredInput, base_dir: &Path) -> bool {
     !glob::expand(&LocalFiles(base_dir), &input.local_path).is_ok_and(|paths| paths.is_empty())
 }
 
-/// The path template of a file that a task reads.
-enum InputTemplate<'j> {
-    Path(&'j Template),
-    Mapped { from: &'j Template, to: &'j Template },
-    Stdin(&'j Template),
-}
-
-impl InputTemplate<'_> {
-    /// Expands the template for one task. Returns `None` for `/dev/null`, which exists on every host.
-    fn expand(&self, values: &[Vec<u8>], task_number: u64) -> Result<Option<DeclaredInput>, MessageAndHint> {
-        match self {
-            Self::Path(path) => DeclaredInput::new(&path.expand_path(values, task_number), path.has_glob()),
-            Self::Mapped { from, .. } if from.has_glob() => {
-                return Err((
-                    "a glob pattern cannot be renamed with 'to'".into(),
-                    "specify a single file or directory".into(),
-                ));
-            }
-            Self::Mapped { from, to } => {
-                let to = to.expand_text(values, task_number);
-                let printable_path = printable(&String::from_utf8_lossy(&to));
-                // `to` is already a path in the task directory, so the `/./` marker that starts such a path is invalid.
-                if DeclaredInput::new(&to, false).is_err() || contains_slash_dot_slash(&to) {
-                    return Err((
-                        format!("'{printable_path}' is not a path inside the task directory"),
-                        "use a relative path such as NAME or DIR/NAME".into(),
-                    ));
-                }
-                DeclaredInput::from_any_path(&from.expand_text(values, task_number))
-            }
-            Self::Stdin(file) => match &file.expand_text(values, task_number)[..] {
-                b"/dev/null" => return Ok(None),
-                file => DeclaredInput::from_any_path(file),
-            },
+/// Describes why the path of an input or an output is invalid for one row.
+fn describe(error: &PathError, path: &Template, task_number: u64) -> MessageAndHint {
+    let hint = match error {
+        PathError::Empty | PathError::EmptyCell(_) if path.has_placeholders() => {
+            format!("in row {task_number}; to skip the file in such rows, write {OPTIONAL_PATH_SYNTAX}")
         }
-        .map(Some)
-        .map_err(|error| (error.to_string(), String::new()))
-    }
+        PathError::EntireDirectory(_) => "to upload and download a project, set sync = true".to_owned(),
+        PathError::NotInTaskDir(_) => "use a relative path such as NAME or DIR/NAME".to_owned(),
+        _ => String::new(),
+    };
+    (error.to_string(), hint)
 }

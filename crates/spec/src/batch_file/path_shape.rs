@@ -9,11 +9,7 @@ const UNKNOWN_TEXT: u8 = 0;
 
 /// Returns the local paths of a job's own inputs, and of its stdin.
 pub(super) fn input_templates(job: &Job) -> impl Iterator<Item = &Template> {
-    let paths = job.inputs.iter().filter_map(|input| match input {
-        InputSpec::Path(path) | InputSpec::Mapped { from: path, .. } => Some(path),
-        InputSpec::JobOutputs(_) | InputSpec::PartnerOutputs { .. } | InputSpec::PathsByKey { .. } => None,
-    });
-    paths.chain(job.stdin.file())
+    job.inputs.iter().filter_map(InputSpec::source).map(|path| &path.template).chain(job.stdin.file())
 }
 
 /// Expands the constants of a template, and replaces its other placeholders with [`UNKNOWN_TEXT`].
@@ -21,6 +17,12 @@ pub(super) fn text_with_unknowns(template: &Template) -> Vec<u8> {
     let is_constant = |index| matches!(template.placeholders().nth(index), Some(Placeholder::Constant(_)));
     let replace = |index, values: &[Vec<u8>]| if is_constant(index) { values.concat() } else { vec![UNKNOWN_TEXT] };
     template.expand_with(&[], 1, replace).text
+}
+
+/// Returns a path without placeholders and wildcards as it is, and otherwise the directory before the first one.
+pub(super) fn known_part(path: &[u8]) -> &[u8] {
+    let Some(first) = path.iter().position(|byte| *byte == UNKNOWN_TEXT || b"*?[{".contains(byte)) else { return path };
+    &path[..path[..first].iter().rposition(|byte| *byte == b'/').map_or(0, |slash| slash + 1)]
 }
 
 /// What is known about a path that may have placeholders and wildcards.
@@ -34,8 +36,8 @@ pub(super) struct PathShape {
 }
 
 impl PathShape {
-    pub(super) fn of_template(template: &Template) -> Self {
-        Self::new(&text_with_unknowns(template))
+    pub(super) fn of_template(template: &Template, job: &Job) -> Self {
+        Self::new(&job.project_dir.relativize(&text_with_unknowns(template), /* is_glob */ false))
     }
 
     pub(super) fn new(path: &[u8]) -> Self {

@@ -14,6 +14,7 @@ use super::{BatchFile, JobEntry};
 use crate::batch::deferred::RowsError;
 use crate::batch::join::JoinError;
 use crate::batch::{Job, ReusePolicy};
+use crate::paths::PathError;
 pub use only::only;
 
 #[derive(Debug, thiserror::Error)]
@@ -25,6 +26,8 @@ pub enum SelectError {
     UnknownTask { job: String, task: String, count: u64 },
     #[error("--only: cannot read the rows of '{job}': {source}")]
     Rows { job: String, source: RowsError },
+    #[error("--only: in the rows of '{job}', {source}")]
+    Path { job: String, source: PathError },
     #[error("--only: '{job}' gets rows or files from another selected job, so both must be selected as a whole")]
     PartialProducer { job: String },
     #[error("--only: '{consumer}' needs the temporary outputs of '{producer}', which the project does not have")]
@@ -39,6 +42,7 @@ impl Diagnostic for SelectError {
     fn hint(&self) -> Option<String> {
         Some(match self {
             Self::UnknownJob { hint, .. } => hint.clone(),
+            Self::Path { .. } => return None,
             Self::Rows { .. } | Self::Join(_) => "run the earlier jobs first, or use --reuse instead".to_owned(),
             Self::UnknownTask { count: 0, .. } => "the job's array is empty".to_owned(),
             Self::UnknownTask { count, .. } => format!("use a task number from 1 to {count}"),

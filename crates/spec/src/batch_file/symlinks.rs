@@ -76,7 +76,12 @@ fn find_linked_reads(jobs: &[&Job], base_dir: &Path) -> Vec<LinkedRead> {
             inputs.push((index, ResolvedPath::new(&base_dir, &text, /* follows_last */ true)));
         }
         // An output that starts with a placeholder would overlap with every path in the project.
-        for text in job.outputs.iter().map(text_with_unknowns).filter(|text| PathShape::new(text).has_known_start()) {
+        for text in job
+            .outputs
+            .iter()
+            .map(|output| text_with_unknowns(output))
+            .filter(|text| PathShape::new(text).has_known_start())
+        {
             outputs.push((index, ResolvedPath::new(&base_dir, &text, /* follows_last */ false)));
         }
     }

@@ -19,7 +19,7 @@ pub(super) fn find_consumers(entries: &mut [JobEntry], errors: &mut ErrorCollect
             continue;
         }
         let successors = find_successors(index, &dependents);
-        let outputs: Vec<PathShape> = job.outputs.iter().map(PathShape::of_template).collect();
+        let outputs: Vec<PathShape> = job.outputs.iter().map(|output| PathShape::of_template(output, job)).collect();
         let successors = || successors.iter().map(|successor| &entries[*successor]);
         let consumers: Vec<&Job> = successors()
             .map(|entry| &entry.job)
@@ -57,7 +57,7 @@ pub(super) fn find_successors(job: usize, dependents: &[Vec<usize>]) -> BTreeSet
 fn may_read(job: &Job, producer: JobId, outputs: &[PathShape]) -> bool {
     let reads_rows =
         matches!(&job.values, JobValues::Deferred(array) if array.definition.producers().contains(&producer));
-    let inputs = input_templates(job).map(PathShape::of_template);
+    let inputs = input_templates(job).map(|input| PathShape::of_template(input, job));
     let mut inputs = inputs.chain(job.shared_inputs.iter().map(|input| PathShape::new(&input.local_path)));
     job.sync.is_some()
         || reads_rows

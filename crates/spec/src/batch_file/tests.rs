@@ -246,8 +246,11 @@ fn duplicate_outputs_and_unavailable_inputs_are_rejected() {
         &format!("{two_jobs}inputs = ['o1']"),
         "'o1' is produced by 'a', which is not a dependency of this job",
     );
-    assert_rejected(&format!("{two_jobs}inputs = ['o3']"), "'o3' does not exist, and no job produces it");
-    assert_rejected(&format!("{two_jobs}inputs = ['/etc/passwd']"), "outside the current directory");
+    assert_rejected(
+        &format!("{two_jobs}inputs = ['o3']"),
+        "'o3' does not exist on the local machine, and no job produces it",
+    );
+    assert_rejected(&format!("{two_jobs}inputs = ['/etc/../passwd']"), "must not contain '..'");
     let dir = project_dir();
     assert!(parse_in(dir.path(), &format!("{two_jobs}inputs = ['o1', 'stamp.sh']\nafter = ['a']")).is_ok());
 }
@@ -289,7 +292,10 @@ fn input_overlapping_output_requires_dependency() {
         );
         assert_rejected(&with_consumer(keys), "is produced by 'a', which is not a dependency of this job");
     }
-    assert_rejected(&with_consumer("stdin = 'nowhere'"), "'nowhere' does not exist, and no job produces it");
+    assert_rejected(
+        &with_consumer("stdin = 'nowhere'"),
+        "'nowhere' does not exist on the local machine, and no job produces it",
+    );
     assert_rejected(&with_consumer("outputs = ['./e//2']"), "have the same output e/2");
 }
 

@@ -10,12 +10,13 @@ use titan_config::text::printable;
 use titan_config::toml_file::ErrorCollector;
 use titan_config::toml_file::anchor::Anchor;
 use titan_manager::JobDependency;
+use titan_proto::files::outside;
 use titan_proto::id::JobId;
 
 use super::output_index::OutputIndex;
-use super::{BatchFileContext, JobEntry, MAX_TASKS_WITHOUT_CONFIRMATION, joins, requests, temporary};
+use super::path_shape::PathShape;
+use super::{BatchFileContext, JobEntry, MAX_TASKS_WITHOUT_CONFIRMATION, joins, outside_paths, requests, temporary};
 use crate::batch::{InputSpec, Job, JobValues, RunSpec, Workdir};
-use crate::paths::DeclaredOutput;
 
 /// Maximum number of tasks in a job, even with `--yes`. Task indices are 32-bit.
 const MAX_TASKS: u64 = u32::MAX as u64 - 1;
@@ -54,6 +55,7 @@ pub(super) fn validate_and_sort(
             }
         }
     }
+    make_inputs_from_optional_rows_optional(&mut entries);
     let output_index = OutputIndex::build(&entries, order.as_deref(), errors);
     for job_index in (0..entries.len()).filter(|_| is_new_batch) {
         output_index.check_inlined_files(&entries, job_index, errors);
@@ -66,9 +68,31 @@ pub(super) fn validate_and_sort(
         Some(order) => {
             let mut entries = reorder(entries, &order);
             temporary::find_consumers(&mut entries, errors);
+            outside_paths::share(&mut entries);
             entries
         }
         None => entries,
+    }
+}
+
+/// Lets a job run without the directories and globs that a dependency would fill, if that may have no tasks.
+fn make_inputs_from_optional_rows_optional(entries: &mut [JobEntry]) {
+    let mut output_shapes = Vec::new();
+    for job in entries.iter().map(|entry| &entry.job).filter(|job| job.values.has_optional_rows()) {
+        let shapes = job.outputs.iter().map(|output| PathShape::of_template(output, job));
+        output_shapes.extend(shapes.filter(PathShape::has_known_start));
+    }
+    for JobEntry { job, .. } in entries.iter_mut().filter(|entry| !entry.job.dependencies.is_empty()) {
+        let mut inputs = std::mem::take(&mut job.inputs);
+        for input in &mut inputs {
+            if let InputSpec::Path(path) = input
+                && !path.has_placeholders()
+            {
+                let shape = PathShape::of_template(path, job);
+                path.is_optional |= output_shapes.iter().any(|output| output.likely_overlaps(&shape));
+            }
+        }
+        job.inputs = inputs;
     }
 }
 
@@ -110,8 +134,10 @@ fn check_program_is_input(entry: &JobEntry, base_dir: &Path, errors: &mut ErrorC
         InputSpec::Mapped { to, .. } => to.expand_text(&values, task_number) == task_path,
         // Only the output type can test whether its pattern covers a path, so parse the input as an output. Inputs and
         // outputs have the same pattern syntax.
-        InputSpec::Path(path) => DeclaredOutput::new(&path.expand_path(&values, task_number), path.has_glob())
-            .is_ok_and(|output| output.pattern.covers(task_path)),
+        InputSpec::Path(path) => {
+            let outputs = path.outputs(&values, task_number, &entry.job.project_dir).unwrap_or_default();
+            outputs.iter().any(|output| output.pattern.covers(&outside::to_task_path(task_path)))
+        }
     };
     if is_local_file && !entry.job.has_shared_inputs() && !entry.job.inputs.iter().any(provides_program) {
         let printable_path = printable(&String::from_utf8_lossy(&program));
@@ -159,7 +185,9 @@ fn check_task_and_output_counts(entry: &JobEntry, allows_large_jobs: bool, error
     }
     if let RunSpec::KernelPerTask { kernel, .. } = &entry.job.run {
         let span = spans.value_span("kernel");
-        if kernels::find(kernel).is_some_and(|kernel| kernel.outputs().is_empty()) {
+        if entry.job.outputs.iter().any(|output| output.is_optional) {
+            errors.add(spans.value_span("outputs"), "the output of a kernel cannot be optional", "remove optional");
+        } else if kernels::find(kernel).is_some_and(|kernel| kernel.outputs().is_empty()) {
             let message = format!("cannot use the {kernel} kernel in a batch file: the kernel has no output file");
             errors.add(span, message, format!("run the kernel directly: titan run {kernel}"));
         } else if entry.job.outputs.len() != 1 {

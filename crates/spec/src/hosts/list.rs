@@ -40,6 +40,22 @@ pub(super) fn parse(lists: &[String]) -> Result<Vec<HostListItem>, HostError> {
     Ok(items)
 }
 
+/// Returns the items of `lists` whose hosts are not in `exclusions`, whatever their slots, users and ports.
+pub(super) fn subtract(lists: &[String], exclusions: &[String]) -> Result<Vec<String>, HostError> {
+    let host_name = |item: &HostListItem| {
+        Destination::parse(&item.host).map_or_else(|_| item.host.clone(), |destination| destination.host)
+    };
+    let excluded: HashSet<String> = parse(exclusions)?.iter().map(host_name).collect();
+    let mut remaining = Vec::new();
+    // One list at a time, because repeated lines do not count toward the limit.
+    for list in lists.chunks(1) {
+        for item in parse(list)?.into_iter().filter(|item| !excluded.contains(&host_name(item))) {
+            remaining.push(item.slots.map_or_else(|| item.host.clone(), |slots| format!("{slots}/{}", item.host)));
+        }
+    }
+    Ok(remaining)
+}
+
 /// Checks the syntax of one list.
 pub(super) fn validate(list: &str) -> Result<(), HostListError> {
     parse_into(list, &mut Vec::new())

@@ -1,6 +1,6 @@
 //! `--sshloginfile FILE`: a file with one host list per line, in the syntax of `--hosts`. `#` starts a comment.
 //!
-//! The lines of an MPI host file, such as `node slots=8`, are accepted too.
+//! The lines of an MPI host file, such as `node slots=8`, are accepted too, and `^node` excludes a host.
 
 use std::collections::HashSet;
 use std::path::{Path, PathBuf};
@@ -41,9 +41,14 @@ fn locate(file: &Path, environment: &HostSelectionEnv) -> PathBuf {
 
 fn parse(display_path: &str, text: &str) -> Result<Vec<String>, HostError> {
     let mut host_lists = Vec::new();
+    let mut exclusions = Vec::new();
     for (line_number, line) in (1..).zip(text.trim_start_matches('\u{feff}').replace("\r\n", "\n").split(['\n', '\r']))
     {
         let line = line.split('#').next().unwrap_or_default().trim();
+        let (line, lists) = match line.strip_prefix('^') {
+            Some(excluded) => (excluded.trim_start(), &mut exclusions),
+            None => (line, &mut host_lists),
+        };
         let mpi_host = convert_mpi_line(line);
         let host_list = mpi_host.as_deref().unwrap_or(line);
         let error_at_line = |source| HostError::List { origin: format!("{display_path}:{line_number}"), source };
@@ -53,8 +58,11 @@ fn parse(display_path: &str, text: &str) -> Result<Vec<String>, HostError> {
         }
         if !host_list.is_empty() {
             list::validate(host_list).map_err(error_at_line)?;
-            host_lists.push(host_list.to_owned());
+            lists.push(host_list.to_owned());
         }
+    }
+    if !exclusions.is_empty() {
+        host_lists = list::subtract(&host_lists, &exclusions)?;
     }
     if host_lists.is_empty() {
         Err(HostError::List { origin: display_path.to_owned(), source: HostListError::Empty })
@@ -95,6 +103,13 @@ mod tests {
     fn mpi_lines_set_slots() {
         let text = "a slots=8\nme@b\tmax_slots=9 slots = 2 # small\nc max-slots=3\nd";
         assert_eq!(parse("", text).unwrap(), ["8/a", "2/me@b", "3/c", "d"]);
+    }
+
+    #[test]
+    fn caret_excludes_a_host_wherever_it_is_listed() {
+        let text = "^n2\nn[1-3] slots=2\nann@b:22\nc\nc\n^b slots=4\n^absent";
+        assert_eq!(parse("", text).unwrap(), ["2/n1", "2/n3", "c", "c"]);
+        assert!(parse("", "a\n^a").unwrap_err().to_string().contains("lists no hosts"));
     }
 
     #[test]

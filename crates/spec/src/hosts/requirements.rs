@@ -79,7 +79,7 @@ impl Diagnostic for RequirementError {
             Self::NoHost => None,
             Self::SlurmGpus { gpus } => Some(format!("add --gres=gpu:{gpus} to the Slurm options")),
             Self::PodGpus { gpus } => Some(format!("add gpus={gpus} to the Kubernetes settings")),
-            Self::PodMemory { .. } => Some("raise 'memory' in the Kubernetes settings, or lower --memory".to_owned()),
+            Self::PodMemory { .. } => Some("raise 'memory' in the Kubernetes settings, or request less".to_owned()),
         }
     }
 }

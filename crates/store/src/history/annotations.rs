@@ -64,6 +64,7 @@ impl TimelineAnnotations {
             | TimelineEvent::FeedFailed { .. }
             | TimelineEvent::FilesRetained { .. }
             | TimelineEvent::RunsAgain { .. }
+            | TimelineEvent::RowsWarning { .. }
             | TimelineEvent::CheckpointRestored { .. }
             | TimelineEvent::StrayProcesses { .. }
             | TimelineEvent::Warning { .. } => {}

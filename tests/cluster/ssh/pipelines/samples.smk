@@ -2,7 +2,14 @@
 import csv
 
 with open("samples.csv") as sheet:
-    READS: dict[tuple[str, str], str] = {(row["Sample ID"], row["Lane"]): row["Reads"] for row in csv.DictReader(sheet)}
+    ROWS: list[dict[str, str]] = list(csv.DictReader(sheet))
+# The file of reads for each sample and each part of a filtered file's name.
+READS: dict[tuple[str, str], str] = {(row["Sample ID"], row["Lane"]): row["Reads"] for row in ROWS}
+READS |= {(row["Sample ID"], row["Lane"] + ".mates"): row["Mates"] for row in ROWS if row["Mates"]}
+
+
+wildcard_constraints:
+    sample="[a-z]+",
 
 
 rule report:

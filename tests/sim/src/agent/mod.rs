@@ -507,7 +507,7 @@ impl SimAgent {
 
     fn start_command(&mut self, attempt: AttemptId, task: TaskId, payload: &TaskPayload) {
         let (version, value) = parse_command(payload);
-        let limits = if let TaskPayload::CommandWithLimits(_, limits) = payload { Some(**limits) } else { None };
+        let limits = if let TaskPayload::CommandWithOptions(_, options) = payload { options.limits } else { None };
         let start = CommandStart {
             agent: self.id,
             attempt,

@@ -8,11 +8,12 @@ use clap::Args;
 use clap::builder::NonEmptyStringValueParser;
 use titan_config::templates::shell::Interpreter;
 use titan_config::units::{parse_duration, parse_size};
+use titan_manager::RerunPolicy;
 use titan_manager::{HaltPolicy, LoadLimit};
 use titan_spec::batch::builder::GpuAmount;
 use titan_spec::batch::packing::PackMode;
 use titan_spec::option_parsers::{
-    LabelConstraints, parse_checkpoint_interval, parse_halt, parse_load, parse_resource, parse_where,
+    LabelConstraints, parse_checkpoint_interval, parse_halt, parse_load, parse_rerun, parse_resource, parse_where,
 };
 
 use super::gnu::GnuOptions;
@@ -225,10 +226,11 @@ pub(crate) struct FileOptions {
     #[arg(long, value_name = "PATTERN", requires = "sync")]
     pub(crate) exclude: Vec<String>,
     /// File, directory or glob to upload for each task. Each file keeps its relative path, but DIR/./PATH is uploaded
-    /// as PATH
+    /// as PATH. In the command, an absolute path of such a file names the task's copy
     #[arg(short = 'i', long = "input", aliases = ["transferfile", "tf"], value_name = "PATTERN")]
     pub(crate) inputs: Vec<OsString>,
-    /// File, directory or glob to download from each completed task; a missing output fails the task
+    /// File, directory or glob to download from each completed task; a missing output fails the task. Allows two attempts of
+    /// a task at once, unless --rerun lost is set
     #[arg(short = 'o', long = "output", alias = "return", value_name = "PATTERN")]
     pub(crate) outputs: Vec<OsString>,
     /// Shorthand for -i {} -o PATTERN: upload each value as a file and download PATTERN
@@ -281,6 +283,10 @@ pub(crate) struct ProcessOptions {
     /// of a task may then overlap
     #[arg(long)]
     pub(crate) idempotent: bool,
+    /// When a task may run again: anytime (also while a slow attempt is still running) or lost (only after the earlier
+    /// attempt has stopped) [default: anytime with -o, otherwise lost]
+    #[arg(long, value_name = "WHEN", value_parser = parse_rerun, conflicts_with = "idempotent")]
+    pub(crate) rerun: Option<RerunPolicy>,
     /// Stop the batch early, as in --halt now,fail=1. WHEN is now (kill running tasks) or soon (let them finish). IF is
     /// the condition for stopping: fail=N, fail=N%, success=N or done=N
     #[arg(long, alias = "halt-on-error", value_name = "WHEN,IF", value_parser = parse_halt, allow_negative_numbers = true)]
@@ -328,7 +334,8 @@ pub(crate) struct PrintingOptions {
     /// Like --tag, but with this prefix, which may contain placeholders
     #[arg(long, alias = "tag-string", value_name = "STR", conflicts_with_all = ["json", "each_host"])]
     pub(crate) tagstring: Option<OsString>,
-    /// Print each line of output immediately, instead of when the task finishes. The output of every attempt is printed
+    /// Print each line of output immediately, instead of when the task finishes. The output of every attempt is printed.
+    /// Sets PYTHONUNBUFFERED
     #[arg(long, aliases = ["lb", "linebuffer"], conflicts_with_all = ["keep_order", "no_output", "json"])]
     pub(crate) line_buffer: bool,
     /// Do not print the output of tasks

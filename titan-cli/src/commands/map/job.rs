@@ -15,9 +15,12 @@ use titan_config::{Diagnostic, Error};
 use titan_manager::ResourceRequest;
 use titan_spec::batch::builder::{JobError, JobErrorKind, JobOption};
 use titan_spec::batch::job::EnvVar;
-use titan_spec::batch::{Batch, FrontEnd, InputSpec, Job, JobBuilder, LimitTemplates, RunSpec, StdinSpec, Workdir};
+use titan_spec::batch::{
+    Batch, FrontEnd, InputSpec, Job, JobBuilder, LimitTemplates, PathTemplate, RunSpec, StdinSpec, Workdir,
+};
 use titan_spec::glob::ExcludePattern;
-use titan_spec::paths::DeclaredInput;
+use titan_spec::paths::{DeclaredInput, PathError};
+use titan_spec::project_dir::ProjectDir;
 
 use super::args::{MapArgs, ValueOptions};
 use super::checks;
@@ -39,7 +42,8 @@ pub(crate) fn build(
     let to_template = |text: &OsString| parse_template(text, parser);
     // `--trc PATTERN` is shorthand for `-i {} -o PATTERN`.
     let trc_input = (!files.trc.is_empty()).then(|| OsStr::from_bytes(parser.default_placeholder).to_owned());
-    let inputs = files.inputs.iter().chain(&trc_input).map(|text| to_template(text).map(InputSpec::Path));
+    let to_path = |text: &OsString| to_template(text).map(PathTemplate::from);
+    let inputs = files.inputs.iter().chain(&trc_input).map(|text| to_path(text).map(InputSpec::Path));
     let exclude_patterns = files
         .exclude
         .iter()
@@ -63,7 +67,7 @@ pub(crate) fn build(
             Some(stdin) => StdinSpec::File(to_template(stdin)?),
         },
         inputs: inputs.collect::<Result<_, _>>()?,
-        outputs: files.outputs.iter().chain(&files.trc).map(to_template).collect::<Result<_, _>>()?,
+        outputs: files.outputs.iter().chain(&files.trc).map(to_path).collect::<Result<_, _>>()?,
         env,
         setup: process.setup.as_ref().map(|setup| setup.as_bytes().to_vec()),
         limits: LimitTemplates {
@@ -77,6 +81,7 @@ pub(crate) fn build(
                 .collect::<Result<_, _>>()?,
             timeout: process.timeout.as_deref().map(parse_limit).transpose()?,
         },
+        rerun: process.rerun,
         nice: process.nice.unwrap_or(0),
         discards_output: printing.no_output && printing.results.is_none(),
         request: ResourceRequest {
@@ -91,6 +96,7 @@ pub(crate) fn build(
     };
     let builder = JobBuilder {
         job,
+        project_dir: ProjectDir::find(Path::new(".")),
         workdir: process.workdir.as_ref().map(parse_workdir),
         sync: files.sync.then_some(true),
         exclude: (!files.exclude.is_empty()).then(|| exclude_patterns.collect()).transpose()?,
@@ -142,6 +148,9 @@ fn convert_job_error(JobError { option, kind }: &JobError, MapArgs { files, proc
             format!("with --pipe or --pipepart, {kind}"),
             "use {#} for the chunk number, or /dev/stdin as a file name; to pass {} literally, add -I @@",
         ),
+        JobErrorKind::Path(PathError::EntireDirectory(_)) => {
+            (format!("{flag}: {kind}"), "to upload and download a project, use --sync")
+        }
         JobErrorKind::NoScript => (format!("{flag}: {kind}"), "pass the command as a script: -s 'SCRIPT'"),
         JobErrorKind::Limit(error) => return Error { remedy: error.hint(), ..usage_error(flag, kind).into() }.into(),
         _ => return usage_error(flag, kind),
@@ -336,12 +345,17 @@ mod tests {
     }
 
     #[test]
+    fn rerun_flag_sets_the_policy() {
+        assert_eq!(job_from_flags("--rerun lost -o {} x").unwrap().rerun, Some(titan_manager::RerunPolicy::Lost));
+    }
+
+    #[test]
     fn builder_error_names_its_flag() {
         for (flags, message) in [
             ("-i a -i {%} x", "--input {%}: the slot number"),
             ("-o a --trc {%}.b x", "--trc {%}.b: the slot number"),
             ("--stdin {%} x", "--stdin {%}: the slot number"),
-            ("-o a -o /b x", "--output: '/b' is outside"),
+            ("-o a -o /b/../c x", "--output: '/b/../c': the path must not"),
             ("--checkpoint ../a x", "--checkpoint: checkpoint '../a' must be"),
             ("--sync --workdir a x", "--workdir a cannot be used with -i"),
         ] {

@@ -148,6 +148,7 @@ impl StagingContext {
         let inputs = TaskInputs {
             task,
             files,
+            view: &view,
             named_files: &named_files,
             paths_in_copy: &named_paths.in_copy,
             unproduced_paths: std::mem::take(&mut own.unproduced_paths),
@@ -221,7 +222,7 @@ impl StagingContext {
             let local_path = archive.into_os_string().into_vec();
             let destination = Some(CHECKPOINT_ARCHIVE_PATH.to_vec());
             let input_view =
-                InputView::from_inputs(vec![DeclaredInput { local_path, is_glob: false, prefix_len: 0, destination }]);
+                InputView::from_inputs(vec![DeclaredInput { local_path, destination, ..DeclaredInput::default() }]);
             task_listing.extend_entries(self.list_inputs(&input_view, is_local, /* attempt_count */ 1)?.0);
         }
         Ok(())
@@ -252,23 +253,25 @@ impl StagingContext {
         is_local: bool,
         attempt_count: u32,
     ) -> Result<(InputListing, InputCaveats), TaskError> {
-        let inputs = input_view.inputs_to_list(&self.project_root);
+        let inputs = input_view.inputs_to_list(&self.project_root)?;
         let mut pass = 1;
         loop {
             // A missing file is an error if it was declared explicitly. A discovered file may just have been
             // renamed since the previous pass, so retries list only the files that exist in two successive scans.
             // `attempt_count` and `pass` both start at 1, so subtracting 2 gives the number of retries.
-            let local_files = match (attempt_count + pass).saturating_sub(2) {
-                0 => listing::list(&self.project_root, &inputs)?,
-                retry_count => listing::list_without_transient_files(
+            let scan = match (attempt_count + pass).saturating_sub(2) {
+                0 => listing::scan(&self.project_root, &inputs)?,
+                retry_count => listing::scan_without_transient_files(
                     &self.project_root,
                     &inputs,
                     SETTLE_DELAY * retry_count.min(MAX_SETTLE_FACTOR),
                 )?,
             };
-            let caveats = RefCell::new(Vec::new());
+            let caveats = RefCell::new(Vec::from_iter(
+                scan.contested_paths.into_iter().map(|path| (OutputCaveat::ContestedInput, path)),
+            ));
             match input_view.build_listing(
-                local_files,
+                scan.files,
                 &self.project_root,
                 &self.hasher.for_task(),
                 is_local,

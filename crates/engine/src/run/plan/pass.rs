@@ -187,8 +187,11 @@ impl Pass {
                 return Err(self.after(dependency.job));
             }
         }
-        let rows =
-            self.context.read_rows(array).or_else(|error| self.reuse.recorded_rows(job, array, versions).ok_or(error));
+        let rows = self
+            .context
+            .read_rows(array)
+            .map(|new| new.rows)
+            .or_else(|error| self.reuse.recorded_rows(job, array, versions).ok_or(error));
         let rows = rows.and_then(|rows| rows::install(job, rows.clone(), &**tasks, versions).map(|_| rows));
         rows.map_err(|error| Prediction::WillFail(error.to_string()))
     }

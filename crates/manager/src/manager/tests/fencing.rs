@@ -124,7 +124,12 @@ fn lease_wait_counts_down_until_rescheduling() {
     // The worker is UNHEALTHY after 30 s and lost after 60 s.
     for remaining_secs in (5..=40).rev().step_by(5) {
         harness.advance_with_heartbeats(&[WORKER_2], secs(5));
-        let wait = LeaseWait { hosts: vec![HOST_1], task_count: 1, remaining_time: secs(remaining_secs) };
+        let wait = LeaseWait {
+            hosts: vec![HOST_1],
+            jobs: [task(0).job].into(),
+            task_count: 1,
+            remaining_time: secs(remaining_secs),
+        };
         assert_eq!(harness.manager.lease_wait(), Some(wait));
     }
     harness.advance_with_heartbeats(&[WORKER_2], secs(5));
@@ -141,7 +146,7 @@ fn lease_wait_appears_after_resume_once_hold_is_reported() {
     harness.submit(fenced_job(TaskCount(2))).join(WORKER_2, SlotCount(1)).advance_with_heartbeats(&[WORKER_2], secs(5));
     assert_eq!(harness.manager.lease_wait(), None);
     harness.advance_with_heartbeats(&[WORKER_2], secs(5));
-    let wait = LeaseWait { hosts: vec![HOST_1], task_count: 2, remaining_time: secs(60) };
+    let wait = LeaseWait { hosts: vec![HOST_1], jobs: [task(0).job].into(), task_count: 2, remaining_time: secs(60) };
     assert_eq!(harness.manager.lease_wait(), Some(wait));
 }
 

@@ -79,7 +79,25 @@ impl ResultUnpacker<'_> {
             &journaled_entries.chain(changed_input_directories).map(|entry| path_to_bytes(&entry.local_path)).collect(),
             &mut changes,
         );
+        changes.journal_only_entries.extend(self.omitted_outputs());
         Ok(changes)
+    }
+
+    /// Returns an entry for each optional output that the task has left out, apart from globs.
+    fn omitted_outputs(&self) -> Vec<CommittedFile> {
+        let mut files = Vec::new();
+        for (output, evidence) in &self.declared_outputs {
+            let path = output.declared_path();
+            let is_omitted = output.is_optional && *evidence == WriteEvidence::Nothing && !output.pattern.is_glob;
+            // A `--sync` task does not send an input that it leaves unchanged.
+            let has_own_version = self.changed_inputs.contains_key(&path)
+                || (self.task_files.is_synced && self.task_files.names_input(&path));
+            if is_omitted && !has_own_version {
+                let path = path_to_bytes(&path).to_vec();
+                files.push(CommittedFile { path, prefix_len: output.prefix_len(), content: CommittedContent::Omitted });
+            }
+        }
+        files
     }
 
     /// Adds the versions of the changed inputs to `changes`. An input that is not in `output_paths` counts as deleted.
@@ -111,6 +129,7 @@ impl ResultUnpacker<'_> {
         let to_note = |(output, evidence): &(&DeclaredOutput, WriteEvidence)| {
             let resolved_path = resolve_path(&self.committer.project.root, output.declared_path());
             let caveat = match evidence {
+                WriteEvidence::Nothing if output.is_optional => OutputCaveat::MayMatchOldFiles,
                 WriteEvidence::Nothing | WriteEvidence::UnchangedFile => OutputCaveat::NotWritten,
                 _ if resolved_path.is_dir() && !self.created_directories.contains(&resolved_path) => {
                     OutputCaveat::MayMatchOldFiles

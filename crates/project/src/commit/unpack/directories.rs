@@ -9,7 +9,7 @@ use titan_config::paths::resolve_path;
 use titan_fs::sync::sync_parent_dirs;
 use titan_fs::{error_with_path, parent_dir};
 use titan_manager::journal::CommittedContent;
-use titan_proto::files::time_from_unix_nanos;
+use titan_proto::files::{outside, time_from_unix_nanos};
 use titan_spec::paths::DeclaredOutput;
 
 use super::{EntryDestination, ResultUnpacker, UnpackedEntry, local_prefix_len};
@@ -94,6 +94,7 @@ impl ResultUnpacker<'_> {
             // with `-o /data/./out/a.txt`. Only outputs without such a prefix count as being in the project. As in
             // `prepare_destination`, symlinks are followed only within the declared path.
             let is_in_project = prefix_len == 0
+                && !outside::is_mirrored(&parent_entry.path)
                 && (output.declared_path().starts_with(&local_path) || self.is_directory_without_symlinks(&local_path));
             if is_in_project || self.created_directories.contains(&resolved_path) {
                 // If the directory was an input, record its old mode, from which the task's change is computed.

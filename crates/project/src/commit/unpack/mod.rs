@@ -216,6 +216,12 @@ impl<'a> ResultUnpacker<'a> {
             );
             return Ok(());
         }
+        // An old copy of an optional output may have come with a directory among the task's inputs.
+        let is_old_copy =
+            content.is_unchanged() && !self.task_files.is_synced && !self.task_files.names_input(&local_path);
+        if is_old_copy && output.is_optional && output.declared_path() == local_path && !content.is_directory() {
+            return Ok(());
+        }
         let evidence = match content {
             _ if content.is_directory() => WriteEvidence::Directory,
             // A `--sync` task sends only the files that it wrote, so even an unchanged file counts as written.
@@ -412,9 +418,11 @@ impl<'a> ResultUnpacker<'a> {
 
 /// Returns the number of leading bytes to strip from `local_path` to get the entry's task path.
 ///
-/// For example, for the local path `/data/x/y` and the task path `x/y`, this is 6, the length of `/data/`.
+/// For example, for the local path `/data/x/y` and the task path `x/y`, this is 6, the length of `/data/`. It is 0
+/// for a mirrored path.
 fn local_prefix_len(local_path: &Path, sent_entry: &FileEntry) -> u32 {
-    (path_to_bytes(local_path).len() - sent_entry.removed_path().unwrap_or(&sent_entry.path).len()) as u32
+    let task_path = sent_entry.removed_path().unwrap_or(&sent_entry.path);
+    path_to_bytes(local_path).strip_suffix(task_path).map_or(0, <[u8]>::len) as u32
 }
 
 /// Returns the input version that a removal entry describes.

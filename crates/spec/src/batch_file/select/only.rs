@@ -6,7 +6,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use titan_config::templates::Template;
 use titan_config::templates::shell::words::named_paths;
 use titan_config::text::{pluralize, printable};
 use titan_manager::JobDependency;
@@ -16,9 +15,8 @@ use titan_proto::id::{JobId, TaskId};
 
 use super::{LastRuns, SelectError, find_job, with_dependencies};
 use crate::batch::job::expand_command;
-use crate::batch::{InputSpec, Job, JobValues, TaskArray};
+use crate::batch::{InputSpec, Job, JobValues, PathTemplate, TaskArray};
 use crate::batch_file::last_run::LastRun;
-use crate::batch_file::path_shape::input_templates;
 use crate::batch_file::validate::reorder;
 use crate::batch_file::{BatchFile, JobEntry};
 use crate::glob::{FileTree, LocalFiles};
@@ -55,6 +53,7 @@ impl Selector<'_> {
         let inputs: Vec<_> = jobs.iter().map(|job| self.inputs_as_paths(*job)).collect::<Result<_, _>>()?;
         for (&job, inputs) in jobs.iter().zip(inputs) {
             self.select_tasks(job)?;
+            self.file.entries[job.0 as usize].job.omitted_paths = self.omitted_paths(job);
             self.rewire(job, inputs);
             self.check_temporary_inputs(job)?;
         }
@@ -68,6 +67,18 @@ impl Selector<'_> {
         let kept = with_dependencies(&self.file.entries, jobs.iter().map(|job| job.0 as usize).collect());
         self.file.entries = reorder(self.file.entries, &Vec::from_iter(kept));
         Ok(self.file)
+    }
+
+    /// Returns the optional outputs that the predecessors of `job` left out when they last ran.
+    fn omitted_paths(&self, job: JobId) -> BTreeSet<Vec<u8>> {
+        let mut paths = BTreeSet::new();
+        for upstream in self.order.ancestors(job).keys().filter(|upstream| !self.is_whole(**upstream)) {
+            let upstream = &self.entry(*upstream).job;
+            if upstream.outputs.iter().any(|output| output.is_optional) {
+                paths.extend((self.last_runs)(upstream).unwrap_or_default().omitted_paths().cloned());
+            }
+        }
+        paths
     }
 
     fn entry(&self, job: JobId) -> &JobEntry {
@@ -119,7 +130,7 @@ impl Selector<'_> {
             let (values, task_number) = entry.task_values_and_number(task.index);
             let (run, base_dir) = (&runs[&task.job], &self.file.base_dir);
             let outputs = entry.job.outputs.iter();
-            outputs.flat_map(move |output| run.narrow(output.bind(&values, task_number), &values, base_dir))
+            outputs.flat_map(move |output| run.narrow(&entry.job, output, &values, task_number, base_dir))
         };
         let tasks_of = |job: JobId| (0..self.entry(job).array().count() as u32).map(move |index| TaskId { job, index });
         let mut inputs: Vec<InputSpec> =
@@ -130,7 +141,7 @@ impl Selector<'_> {
             if self.is_intact(job, dependencies[dependency_index].job) {
                 continue;
             }
-            let mut paths: Vec<Vec<Template>> = Vec::new();
+            let mut paths: Vec<Vec<PathTemplate>> = Vec::new();
             let mut known_keys = BTreeMap::new();
             let mut keys = Vec::new();
             for (key, partners) in tasks_of(job).map(|task| self.order.partners(task, dependency_index)) {
@@ -172,9 +183,12 @@ impl Selector<'_> {
                     None => Box::new(LocalFiles(&self.file.base_dir)),
                 }
             };
-            let rows = deferred.read(&tree_of, &|job| self.order.job_name(job).to_owned());
+            let rows = deferred.read(&tree_of, &|job| self.order.job_name(job).to_owned(), &mut Vec::new());
             rows.map_err(|source| SelectError::Rows { job: job.name.clone(), source })?
         };
+        for (row, number) in rows.iter().zip(1..) {
+            job.check_row_paths(row, number).map_err(|source| SelectError::Path { job: job.name.clone(), source })?;
+        }
         let array = TaskArray::from_rows(rows);
         if runs.values().any(Option::is_none) {
             self.file.warnings.push(format!(
@@ -271,14 +285,9 @@ fn reads_any(entry: &JobEntry, paths: &BTreeSet<Vec<u8>>) -> bool {
     };
     let task_reads_any = |index| {
         let (values, number) = entry.task_values_and_number(index);
-        let keyed = entry.job.inputs.iter().flat_map(|input| match input {
-            InputSpec::PathsByKey { keys, paths } => &paths[keys[number as usize - 1] as usize][..],
-            _ => &[],
-        });
-        let expand = |path: &Template| {
-            let text = path.expand_path(&values, number);
-            DeclaredInput::new(&text, path.has_glob()).or_else(|_| DeclaredInput::from_any_path(&text)).ok()
-        };
+        let job = &entry.job;
+        let inputs =
+            job.inputs.iter().flat_map(|input| input.expand(&values, number, &job.project_dir).unwrap_or_default());
         let names_any = || {
             let args = expand_command(&entry.job.run, entry.job.interpreter.as_ref(), &values, number);
             let words = named_paths(&Vec::from_iter(args.into_iter().map(|arg| arg.text)));
@@ -286,7 +295,7 @@ fn reads_any(entry: &JobEntry, paths: &BTreeSet<Vec<u8>>) -> bool {
             // A dot is usually the shell's command.
             inputs.filter(|input| input.local_path != b".").any(covers_any)
         };
-        input_templates(&entry.job).chain(keyed).filter_map(expand).any(covers_any)
+        inputs.chain(job.stdin_input(&values, number).unwrap_or_default()).any(covers_any)
             || (!entry.job.has_files() && names_any())
     };
     entry.job.sync.is_some()

@@ -1,0 +1,317 @@
+//! Makes a command name the task's copies of the files that were declared by absolute paths, or by paths with `..`.
+//!
+//! A word is translated only if it names such a file, something in such a directory, or the start of such a name, as
+//! `{file.}` and `{file//}` do. Any other absolute path refers to the host's own file system.
+
+use std::collections::BTreeSet;
+
+use serde::{Deserialize, Serialize};
+use titan_config::as_text;
+use titan_config::templates::Template;
+use titan_config::templates::pieces::Piece;
+use titan_proto::command::{AgentPlaceholder, CommandArg};
+use titan_proto::files::{has_glob, outside, unescape_glob};
+
+use super::job::{InputSpec, Job, RunSpec, expand_command, shell_args};
+use super::path_template::PathTemplate;
+use crate::paths::{contains_slash_dot_slash, normalize};
+
+/// The characters that can precede and follow a path in a command.
+const DELIMITERS: &[u8] = b" \t\n=:,;|&<>()`@";
+/// Paths are compared without these, because a script may put quotes around any part of a word.
+const QUOTES: &[u8] = b"'\"";
+/// Maximum number of places at which a word may end. A file name can contain delimiters, so the first need not be it.
+const MAX_WORD_ENDS: usize = 32;
+/// Stands for [`AgentPlaceholder::TaskDirPrefix`] until the command is quoted. No command contains it.
+const TASK_DIR_MARKER: u8 = 0;
+
+/// Declared paths that are absolute or start with `..`, as the user wrote them.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TranslatedPaths {
+    /// Each path followed by a slash, or the text of a glob up to its first wildcard.
+    #[serde(with = "as_text")]
+    prefixes: BTreeSet<Vec<u8>>,
+    /// Shorter texts from which a command may build these paths.
+    #[serde(with = "as_text")]
+    stems: BTreeSet<Vec<u8>>,
+}
+
+impl TranslatedPaths {
+    pub fn is_empty(&self) -> bool {
+        self.prefixes.is_empty() && self.stems.is_empty()
+    }
+
+    pub(crate) fn extend(&mut self, other: &Self) {
+        self.prefixes.extend(other.prefixes.iter().cloned());
+        self.stems.extend(other.stems.iter().cloned());
+    }
+
+    /// Adds a declared path or glob. Returns `false` if it needs no translation.
+    pub(crate) fn add(&mut self, text: &[u8], is_glob: bool) -> bool {
+        let path = comparable(text);
+        if !outside::is_outside(&path) || contains_slash_dot_slash(text) {
+            return false;
+        }
+        let prefix = if is_glob && has_glob(&path) { literal_start(&path) } else { [&path[..], b"/"].concat() };
+        let prefix = if is_glob { unescape_glob(&prefix) } else { prefix };
+        // The directory, and the file name up to each punctuation mark.
+        let name_start = prefix[..prefix.len() - 1].iter().rposition(|byte| *byte == b'/').unwrap_or(0);
+        for end in (name_start..prefix.len()).filter(|end| prefix[*end].is_ascii_punctuation()) {
+            self.stems.insert(prefix[..end.max(1)].to_vec());
+        }
+        self.prefixes.insert(prefix);
+        true
+    }
+
+    /// Adds the paths of one task, with the value or variable that each starts with. `select` may shorten a path.
+    pub(crate) fn add_template(
+        &mut self,
+        path: &PathTemplate,
+        values: &[Vec<u8>],
+        number: u64,
+        select: impl Fn(&[u8]) -> &[u8],
+    ) {
+        for values in path.values_per_path(values) {
+            let text = path.expand_path(values, number);
+            let is_declared = matches!(path.is_skipped(&text, values, number), Ok(false));
+            if is_declared && !contains_slash_dot_slash(&text) && self.add(select(&text), path.has_glob()) {
+                let first_value =
+                    path.pieces(values, number).into_iter().next().filter(|piece| piece.placeholder.is_some());
+                let stem = first_value.map(|piece| comparable(&piece.text));
+                self.stems.extend(stem.filter(|stem| !self.includes(stem)));
+            }
+        }
+    }
+
+    fn includes(&self, path: &[u8]) -> bool {
+        let with_slash = [path, b"/"].concat();
+        self.stems.contains(path) || (1..=with_slash.len()).any(|end| self.prefixes.contains(&with_slash[..end]))
+    }
+}
+
+/// Expands the command and the variables of one task.
+pub struct TaskCommand<'a> {
+    job: &'a Job,
+    values: &'a [Vec<u8>],
+    number: u64,
+    own_paths: TranslatedPaths,
+}
+
+/// The unquoted text of an expansion, with the piece and the offset in it of each byte.
+struct PlainText {
+    bytes: Vec<u8>,
+    origins: Vec<(usize, usize)>,
+    /// The lengths of the text up to the end of each placeholder.
+    placeholder_ends: BTreeSet<usize>,
+}
+
+/// What the text that is translated is.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Role {
+    /// A program or a script.
+    Command,
+    /// An argument or the value of a variable.
+    Value,
+}
+
+impl<'a> TaskCommand<'a> {
+    pub fn new(job: &'a Job, values: &'a [Vec<u8>], number: u64) -> Self {
+        let mut own_paths = TranslatedPaths::default();
+        for path in job.inputs.iter().filter_map(InputSpec::path).chain(&job.outputs) {
+            own_paths.add_template(path, values, number, |path| path);
+        }
+        Self { job, values, number, own_paths }
+    }
+
+    /// Returns `false` if the command and the variables certainly stay as they are.
+    pub fn has_translated_paths(&self) -> bool {
+        !self.own_paths.is_empty() || !self.job.translated_paths.is_empty()
+    }
+
+    /// Returns the program and its arguments.
+    pub fn args(&self) -> Vec<CommandArg> {
+        let Self { job, values, number, .. } = *self;
+        match &job.run {
+            RunSpec::Command(templates) if self.has_translated_paths() => {
+                let mut args = Vec::new();
+                for template in templates {
+                    let role = if args.is_empty() { Role::Command } else { Role::Value };
+                    args.extend(template.expand_args_by(values, |arg, values| self.expand(arg, values, role)));
+                }
+                args
+            }
+            RunSpec::Shell(script) if self.has_translated_paths() => {
+                let pieces = self.translate(script.template().pieces(values, number), Role::Command);
+                shell_args(job.interpreter.as_ref(), resolve_markers(&script.join(pieces)))
+            }
+            run => expand_command(run, job.interpreter.as_ref(), values, number),
+        }
+    }
+
+    /// Expands the value of an environment variable.
+    pub fn value(&self, template: &Template) -> CommandArg {
+        if self.has_translated_paths() {
+            self.expand(template, self.values, Role::Value)
+        } else {
+            template.expand(self.values, self.number)
+        }
+    }
+
+    /// Returns the job's setup script, which has only the shared inputs.
+    pub fn setup_script(job: &Job) -> Option<Vec<u8>> {
+        let command = TaskCommand { job, values: &[], number: 1, own_paths: TranslatedPaths::default() };
+        Some(command.expand(&job.setup.as_deref()?.into(), &[], Role::Command).text)
+    }
+
+    fn expand(&self, template: &Template, values: &[Vec<u8>], role: Role) -> CommandArg {
+        resolve_markers(&template.join(self.translate(template.pieces(values, self.number), role)))
+    }
+
+    fn translate<'t>(&self, mut pieces: Vec<Piece<'t>>, role: Role) -> Vec<Piece<'t>> {
+        let text = PlainText::new(&pieces);
+        let mut edits = Vec::new();
+        let mut start = 0;
+        while start < text.bytes.len() {
+            let Some(word) = self.find_path(&text, start) else {
+                start += 1;
+                continue;
+            };
+            let follows_operator =
+                text.bytes[..start].trim_ascii_end().last().is_none_or(|byte| b";|&(".contains(byte));
+            let is_program = role == Role::Command && (follows_operator || text.bytes[start - 1] == b'\n');
+            edits.push((start, self.new_start(word, &text.bytes[start + word.len()..], is_program)));
+            start += word.len();
+        }
+        // Paths stay relative if they can, so that a command that prints them gives the same result each time.
+        let marker = (!edits.is_empty() && self.changes_directory()).then_some(TASK_DIR_MARKER);
+        // From the end, so that the remaining offsets stay valid.
+        for (start, (old_len, replacement)) in edits.into_iter().rev() {
+            for (piece, offset) in text.origins[start..start + old_len].iter().rev() {
+                pieces[*piece].text.remove(*offset);
+            }
+            let (piece, offset) = text.origins[start];
+            pieces[piece].text.splice(offset..offset, marker.into_iter().chain(replacement));
+        }
+        pieces
+    }
+
+    /// Returns the longest word at `start` that must be translated.
+    fn find_path<'t>(&self, text: &'t PlainText, start: usize) -> Option<&'t [u8]> {
+        let bytes = &text.bytes;
+        if !matches!(bytes[start], b'/' | b'.') || !starts_path(&bytes[..start]) {
+            return None;
+        }
+        let ends_word = |end: &usize| bytes.get(*end).is_none_or(|byte| DELIMITERS.contains(byte));
+        if contains_slash_dot_slash(&bytes[start..(start + 1..).find(ends_word)?]) {
+            return None;
+        }
+        let ends = (start + 1..=bytes.len()).filter(|end| ends_word(end) || text.placeholder_ends.contains(end));
+        let mut longest = None;
+        for end in ends.take(MAX_WORD_ENDS) {
+            let path = normalize(&bytes[start..end]);
+            // On their own, `/` and `..` are more likely a division and the way back from a subdirectory.
+            let is_named = path.iter().any(|byte| !b"./".contains(byte)) || text.placeholder_ends.contains(&end);
+            if is_named && (self.own_paths.includes(&path) || self.job.translated_paths.includes(&path)) {
+                longest = Some(&bytes[start..end]);
+                if ends_word(&end) {
+                    break;
+                }
+            }
+        }
+        longest
+    }
+
+    /// Returns how many bytes at the start of `word` to replace, and their replacement, which needs no quotes.
+    fn new_start(&self, word: &[u8], following_text: &[u8], is_program: bool) -> (usize, Vec<u8>) {
+        let local_path = self.job.project_dir.local_path(word);
+        let names = local_path.split(|byte| *byte == b'/');
+        let kept_count = names.filter(|name| !matches!(*name, b"" | b"..")).count();
+        let mut old_len = word.len();
+        let mut names_from_end = word.rsplit(|byte| *byte == b'/');
+        for _ in 0..kept_count {
+            for name in names_from_end.by_ref() {
+                old_len -= name.len() + 1;
+                if !matches!(name, b"" | b".") {
+                    break;
+                }
+            }
+        }
+        if outside::is_outside(&local_path) {
+            let task_path = outside::to_task_path(&local_path);
+            let mirror_root = task_path.split(|byte| *byte == b'/').take(2).collect::<Vec<_>>().join(&b'/');
+            // A word without a name, such as `../`, keeps its slash.
+            return (old_len - usize::from(kept_count == 0 && word.ends_with(b"/")), mirror_root);
+        }
+        // A path in the project loses the project's directory. Only a program or an option needs `./` in its place.
+        let old_len = old_len - usize::from(kept_count == 0 && word.ends_with(b"/"));
+        let rest = [&word[old_len..], &following_text[..following_text.len().min(2)]].concat();
+        let is_plain = matches!(rest[..], [b'/', first, ..] if first.is_ascii_alphanumeric() && !is_program);
+        if is_plain && old_len < word.len() { (old_len + 1, Vec::new()) } else { (old_len, b".".to_vec()) }
+    }
+
+    fn changes_directory(&self) -> bool {
+        let has_cd = |template: &Template| {
+            let text = template.expand_text(&[], 1);
+            let mut words = text.split(|byte| DELIMITERS.contains(byte) || QUOTES.contains(byte));
+            words.any(|word| matches!(word, b"cd" | b"pushd"))
+        };
+        // The agents of a batch from before format 6 may not know the placeholder.
+        !self.job.project_dir.is_unknown() && self.job.run.templates().iter().any(has_cd)
+    }
+}
+
+impl PlainText {
+    fn new(pieces: &[Piece<'_>]) -> Self {
+        let mut text = Self { bytes: Vec::new(), origins: Vec::new(), placeholder_ends: BTreeSet::new() };
+        for (index, piece) in pieces.iter().enumerate() {
+            for (offset, byte) in piece.text.iter().enumerate().filter(|(_, byte)| !QUOTES.contains(byte)) {
+                text.bytes.push(*byte);
+                text.origins.push((index, offset));
+            }
+            if piece.placeholder.is_some() {
+                text.placeholder_ends.insert(text.bytes.len());
+            }
+        }
+        text
+    }
+}
+
+/// Replaces the markers with placeholders.
+fn resolve_markers(marked: &CommandArg) -> CommandArg {
+    let mut arg = CommandArg::default();
+    let mut placeholders = marked.placeholders.iter().peekable();
+    for offset in 0..=marked.text.len() {
+        while let Some((_, placeholder)) = placeholders.next_if(|(other, _)| *other as usize == offset) {
+            arg.placeholders.push((arg.text.len() as u32, placeholder.clone()));
+        }
+        match marked.text.get(offset) {
+            Some(&TASK_DIR_MARKER) => arg.placeholders.push((arg.text.len() as u32, AgentPlaceholder::TaskDirPrefix)),
+            byte => arg.text.extend(byte),
+        }
+    }
+    arg
+}
+
+/// Returns `true` if a path can start after this text: at the start of a word, or after an option such as `-I`.
+fn starts_path(preceding_text: &[u8]) -> bool {
+    let letter_count = preceding_text.iter().rev().take_while(|byte| byte.is_ascii_alphabetic()).count();
+    let before_option =
+        preceding_text[..preceding_text.len() - letter_count].strip_suffix(b"-").filter(|_| letter_count > 0);
+    before_option.unwrap_or(preceding_text).last().is_none_or(|byte| DELIMITERS.contains(byte))
+}
+
+fn comparable(path: &[u8]) -> Vec<u8> {
+    normalize(&path.iter().copied().filter(|byte| !QUOTES.contains(byte)).collect::<Vec<_>>())
+}
+
+/// Returns the text of a glob before its first wildcard.
+fn literal_start(glob: &[u8]) -> Vec<u8> {
+    let mut end = 0;
+    while glob.get(end).is_some_and(|byte| !b"*?[{".contains(byte)) {
+        end += if glob[end] == b'\\' { 2 } else { 1 };
+    }
+    glob[..end.min(glob.len())].to_vec()
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,96 @@
+//! Tells each job about the paths outside the project that the other jobs declare.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use titan_proto::files::{outside, parent_dirs};
+
+use super::JobEntry;
+use super::output_index::MAX_CHECKED_TASKS;
+use super::path_shape::{input_templates, known_part, text_with_unknowns};
+use crate::batch::row_paths::NamedDirectories;
+use crate::batch::translate::TranslatedPaths;
+use crate::batch::{Job, JobValues};
+
+/// `entries` must be in topological order.
+pub(super) fn share(entries: &mut [JobEntry]) {
+    share_outputs(entries);
+    if entries.iter().any(|entry| entry.job.values.is_deferred()) {
+        let directories = find_named_directories(entries);
+        for entry in entries {
+            if let JobValues::Deferred(array) = &mut entry.job.values {
+                array.named_directories = directories.clone();
+            }
+        }
+    }
+}
+
+/// Makes a command name its copies of the outputs that it gets without declaring their paths.
+fn share_outputs(entries: &mut [JobEntry]) {
+    // The paths of each job's outputs, and of the outputs of all its predecessors.
+    let mut own_outputs: BTreeMap<usize, TranslatedPaths> = BTreeMap::new();
+    let mut earlier_outputs = vec![TranslatedPaths::default(); entries.len()];
+    let has_synced_job = entries.iter().any(|entry| entry.job.sync.is_some());
+    for index in 0..entries.len() {
+        let job = &entries[index].job;
+        let input_jobs: BTreeSet<usize> = job.input_jobs().map(|producer| producer.0 as usize).collect();
+        let mut received = TranslatedPaths::default();
+        let mut earlier = TranslatedPaths::default();
+        for upstream in job.dependencies.iter().map(|dependency| dependency.job.0 as usize) {
+            let is_input = input_jobs.contains(&upstream);
+            if is_input || has_synced_job {
+                let outputs = own_outputs.entry(upstream).or_insert_with(|| output_paths(&entries[upstream]));
+                if is_input {
+                    received.extend(outputs);
+                }
+                if has_synced_job {
+                    earlier.extend(outputs);
+                    earlier.extend(&earlier_outputs[upstream]);
+                }
+            }
+        }
+        let job = &mut entries[index].job;
+        job.translated_paths.extend(if job.sync.is_some() { &earlier } else { &received });
+        earlier_outputs[index] = earlier;
+    }
+}
+
+/// Returns the outputs of a job. Those that differ between its tasks are represented by their directories.
+fn output_paths(entry: &JobEntry) -> TranslatedPaths {
+    let mut paths = TranslatedPaths::default();
+    for output in entry.job.outputs.iter().filter(|_| entry.is_valid) {
+        let fixed_len = known_part(&text_with_unknowns(output)).len();
+        let row_count = if fixed_len > 0 { 1 } else { MAX_CHECKED_TASKS };
+        for index in 0..entry.array().count().min(row_count) as u32 {
+            let (values, number) = entry.task_values_and_number(index);
+            paths.add_template(output, &values, number, |path| {
+                if !output.has_placeholders() {
+                    path
+                } else if fixed_len > 0 {
+                    &path[..fixed_len]
+                } else {
+                    parent_dirs(known_part(path)).next_back().unwrap_or_default()
+                }
+            });
+        }
+    }
+    paths
+}
+
+fn find_named_directories(entries: &[JobEntry]) -> NamedDirectories {
+    let mut directories = NamedDirectories::default();
+    for job in entries.iter().map(|entry| &entry.job) {
+        let shared = job.shared_inputs.iter().map(|input| input.local_path.clone());
+        let globs = job.axis_files.iter().map(|query| query.path.clone());
+        let outputs = job.outputs.iter().map(|output| text_with_unknowns(output));
+        let inputs = input_templates(job).map(text_with_unknowns).chain(shared).chain(globs);
+        directories.writable.extend(outputs.filter_map(|text| named_path(job, &text)));
+        directories.readable.extend(inputs.filter_map(|text| named_path(job, &text)));
+    }
+    directories.readable.extend(directories.writable.iter().cloned());
+    directories
+}
+
+/// Returns the part of a declared path that is the same for all tasks, if it is outside the project.
+fn named_path(job: &Job, text: &[u8]) -> Option<Vec<u8>> {
+    Some(job.project_dir.local_path(known_part(text))).filter(|path| outside::is_outside(path) && path != b"/")
+}

@@ -1,0 +1,160 @@
+//! Tests optional inputs, outputs and axes, and the axes that read several outputs.
+
+use super::*;
+
+/// Writes `out/S` for each sample `S` that the variable `hits` contains.
+const SEARCH: &str = "name = 'search' | array = { s = ['a', 'b'] } | outputs = [{ path = 'out/{s}', optional = true }] \
+    | shell = 'case {hits} in *{s}*) echo {s} > out/{s};; esac'";
+const HITS: &str = "[vars]\nhits = 'ab'";
+
+#[test]
+fn optional_input_is_skipped_if_its_cell_is_empty_or_its_file_is_absent() {
+    let inputs = "[{ path = 'raw/{extra}', optional = true }, { path = 'raw/{extra}*.md5', optional = true }, \
+        { from = 'raw/{extra}', to = 'raw/copy', optional = true }, 'raw/{main}']";
+    let job =
+        format!("name = 'a' | array = {{ row = {{ table = 's.csv' }} }} | inputs = {inputs} | shell = 'echo raw/*'");
+    for mode in ALL_MODES {
+        let env = with_host(project("", &[&job]));
+        env.write("s.csv", "main,extra\na1,a2\nb1,\nc1,c2\n");
+        sh(&env, "mkdir raw; cd raw; touch a1 a2 a2.md5 b1 c1");
+        assert_eq!(printed(&env, mode), "raw/a1 raw/a2 raw/a2.md5 raw/copy,raw/b1,raw/c1");
+    }
+}
+
+#[test]
+fn optional_input_that_appears_or_disappears_reruns_its_task() {
+    let env = project("", &["name = 'a' | inputs = [{ path = 'f', optional = true }] | shell = 'echo has $(ls)'"]);
+    assert_eq!(printed(&env, "--reuse"), "has");
+    assert_eq!(printed(&env, "--reuse"), "");
+    env.write("f", "");
+    assert_eq!(printed(&env, "--reuse"), "has f");
+}
+
+#[test]
+fn omitted_output_of_an_earlier_run_is_not_passed_on() {
+    let readers = [
+        "name = 'job' | inputs = [{ job = 'search' }]",
+        "name = 'glob' | after = ['search'] | inputs = ['out/*']",
+        "name = 'dir' | after = ['search'] | inputs = ['out']",
+        "name = 'named' | after = ['search'] | inputs = ['out/a', { path = 'out/b', optional = true }]",
+        "name = 'shared' | after = ['search'] | shared_inputs = ['out']",
+        "name = 'synced' | after = ['search'] | sync = true",
+    ]
+    .map(|keys| format!("{keys} | shell = 'echo $(cat out/*)'"));
+    let jobs: Vec<&str> = [SEARCH].into_iter().chain(readers.iter().map(String::as_str)).collect();
+    for mode in ALL_MODES {
+        let env = with_host(project(HITS, &jobs));
+        assert_eq!(printed(&env, mode), ["a b"; 6].join(","));
+        let output = run(&env, &format!("{mode} --reuse --set hits=a"));
+        assert_eq!(sorted_lines(&output), ["a"; 6].join(","), "{mode}");
+        output.assert_stderr_contains("did not write: out/b").assert_stderr_excludes("warning");
+        assert_eq!(env.read_text("out/b"), "b\n", "the old file stays");
+        // The task that wrote nothing is reused, and still hides the old file.
+        assert_eq!(printed(&env, &format!("{mode} --reuse --set hits=a --force dir --force synced")), "a,a", "{mode}");
+        let only = "--only job --only glob --only dir --only named --only shared --only synced";
+        assert_eq!(printed(&env, &format!("{mode} --set hits=a {only}")), ["a"; 6].join(","), "{mode}");
+    }
+}
+
+#[test]
+fn old_copy_in_the_task_directory_does_not_count_as_an_optional_output() {
+    for access in ["sync = true", "inputs = ['out']"] {
+        let reader = "name = 'read' | inputs = [{ job = 'search' }, 'out'] | shell = 'echo $(cat out/*)'";
+        let env = project(HITS, &[&format!("{SEARCH} | {access}"), reader]);
+        sh(&env, "mkdir out; echo old > out/b");
+        assert_eq!(printed(&env, "--set hits=a"), "a", "{access}");
+    }
+}
+
+#[test]
+fn omitted_directory_of_an_earlier_run_is_not_passed_on() {
+    let writer = "name = 'w' | array = { s = ['a', 'b'] } | outputs = [{ path = 'out/{s}/', optional = true }] \
+        | shell = 'case {hits} in *{s}*) mkdir out/{s}; touch out/{s}/f;; esac'";
+    for access in ["inputs = ['out']", "inputs = ['out/*/f']", "sync = true"] {
+        let env = project(HITS, &[writer, &format!("name = 'r' | after = ['w'] | {access} | shell = 'echo out/*/f'")]);
+        assert_eq!(printed(&env, ""), "out/a/f out/b/f");
+        assert_eq!(printed(&env, "--fresh --set hits=a"), "out/a/f", "{access}");
+    }
+}
+
+#[test]
+fn required_input_fails_if_its_output_was_omitted_although_an_old_file_exists() {
+    let env = project(HITS, &[SEARCH, "name = 'read' | after = ['search'] | inputs = ['out/b'] | shell = 'true'"]);
+    run(&env, "");
+    try_run(&env, "--fresh --set hits=a")
+        .assert_exit_code(1)
+        .assert_stderr_contains("input 'out/b' is an optional output");
+}
+
+#[test]
+fn temporary_job_whose_tasks_write_nothing_is_reused() {
+    let reader = "name = 'read' | inputs = [{ job = 'search' }] | shell = 'echo has $(cat out/*)'";
+    for mode in ALL_MODES {
+        let env = with_host(project("[vars]\nhits = 'a'", &[&format!("{SEARCH} | temporary = true"), reader]));
+        assert_eq!(printed(&env, mode), "has a");
+        assert!(predictions(&env, mode).iter().all(|line| !line.contains("will run")), "{:?}", predictions(&env, mode));
+    }
+}
+
+#[test]
+fn errors_show_the_optional_syntax() {
+    let env = project("", &["name = 'a' | shell = 'true' | outputs = ['f']"]);
+    try_run(&env, "").assert_exit_code(1).assert_stderr_contains("declare it as { path = \"…\", optional = true }");
+    env.run_titan("map -o {} true ::: f").assert_exit_code(1).assert_stderr_excludes("optional");
+    for axis in ["glob = 'out/*'", "lines = 'out/a'", "lines = 'out/*'"] {
+        let user = format!("name = 'use' | array = {{ f = {{ {axis}, from = 'search' }} }} | shell = 'echo {{f}}'");
+        let env = project(HITS, &[SEARCH, &user]);
+        try_run(&env, "--set hits=-").assert_exit_code(1).assert_stderr_contains("add optional = true to the axis");
+    }
+}
+
+#[test]
+fn dependents_of_a_job_without_tasks_run_without_its_files() {
+    for axis in ["s = { lines = 'out/*'", "row = { table = 'out/*'"] {
+        let search =
+            SEARCH.replace("echo {s} >", if axis.contains("table") { "(echo s; echo {s}) >" } else { "echo {s} >" });
+        let jobs = [
+            &search,
+            &format!(
+                "name = 'use' | array = {{ {axis}, from = 'search', optional = true }} }} | shell = 'touch used/{{s}}' | outputs = ['used/{{s}}']"
+            ),
+            "name = 'next' | array = { s = { job = 'use' } } | after = [{ job = 'use', each = true }] | shell = 'echo next {s}'",
+            "name = 'by' | array = { s = ['a', 'b'] } | inputs = [{ job = 'use', by = ['s'] }] | shell = 'echo by {s} $(ls used)'",
+            "name = 'all' | inputs = [{ job = 'use' }] | shell = 'echo all $(ls used)'",
+            "name = 'glob' | after = ['use'] | inputs = ['used/*'] | shell = 'echo glob $(ls used)'",
+        ];
+        for mode in ALL_MODES {
+            let env = with_host(project(HITS, &jobs));
+            assert_eq!(printed(&env, &format!("{mode} --set hits=-")), "all,by a,by b,glob", "{mode}");
+            assert_eq!(
+                printed(&env, &format!("{mode} --fresh --set hits=b")),
+                "all b,by a,by b b,glob b,next b",
+                "{mode}"
+            );
+            assert_eq!(printed(&env, &format!("{mode} --only by --set hits=b")), "by a,by b b", "{mode}");
+        }
+    }
+}
+
+#[test]
+fn each_waits_for_nothing_if_an_optional_job_has_no_tasks() {
+    let user =
+        "name = 'use' | array = { f = { glob = 'out/*', from = 'search', optional = true } } | shell = 'echo {f}'";
+    let last = "name = 'last' | array = { n = [1, 2] } | after = [{ job = 'use', each = true }] | shell = 'echo {n}'";
+    assert_eq!(printed(&project(HITS, &[SEARCH, user, last]), "--set hits=-"), "1,2");
+}
+
+#[test]
+fn table_pattern_reads_every_match_unless_a_file_has_that_name() {
+    let run_with = |script: &str| {
+        let writer = format!("name = 'w' | outputs = ['t'] | shell = \"mkdir t; cd t; {script}\"");
+        let reader = "name = 'r' | array = { row = { table = 't/[ab].csv', from = 'w' } } | shell = 'echo {x}{y}'";
+        try_run(&project("", &[&writer, reader]), "")
+    };
+    let tables = "printf 'x,y\\n1,2\\n' > a.csv; printf 'Y;X\\n4;3\\n' > b.csv";
+    assert_eq!(sorted_lines(&run_with(tables).assert_exit_code(0)), "12,34");
+    assert_eq!(sorted_lines(&run_with(&format!("{tables}; cp a.csv '[ab].csv'")).assert_exit_code(0)), "12");
+    run_with(&format!("{tables}; echo x,y,z > b.csv")).assert_exit_code(1).assert_stderr_contains(
+        "different columns: 'x,y' in the first line of t/a.csv, but 'x,y,z' in the first line of t/b.csv",
+    );
+}
