@@ -123,7 +123,7 @@ fn wait_for_lease_names_only_an_option_that_the_job_accepts() {
         let script = format!("{}; exec sleep 1000", record_agent_script(&env));
         env.write("b.toml", format!("[[{table}]]\nname = 'a'\nshell = '{script}'\n"));
         let work = if table.is_empty() { format!("-n0 -s '{script}' ::: 1") } else { "b.toml".to_owned() };
-        let titan = spawn_titan(&env, &format!("$titan {command} {LONG_LEASE_OPTIONS} {work}"));
+        let mut titan = spawn_titan(&env, &format!("$titan {command} {LONG_LEASE_OPTIONS} {work}"));
         let (agent_pid, _) = suspend_agent(&env);
         let explanation =
             || env.run_titan("status").stdout_text().lines().find(|line| line.contains("its lease")).map(str::to_owned);
