@@ -25,6 +25,8 @@ pub enum FailureKind {
     NoSuitableHost,
     /// Another task has written the same output.
     OutputCollision,
+    /// Two of the task's inputs have the same path in its directory.
+    InputCollision,
     /// The task did not write a declared output.
     MissingOutput,
     /// The task failed in the batch that this one continues.
@@ -67,6 +69,8 @@ impl FailureReason {
             FailureKind::NoSuitableHost
         } else if message.contains(" was already written by task ") {
             FailureKind::OutputCollision
+        } else if message.starts_with("inputs '") && message.contains("' would both be '") {
+            FailureKind::InputCollision
         } else if message.starts_with("skipped: ") {
             FailureKind::Inherited
         } else {

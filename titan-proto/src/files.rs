@@ -197,7 +197,7 @@ pub enum ContentSource {
 }
 
 /// Path prefix of removal entries. See [`FileEntry::into_removal`].
-const REMOVAL_PREFIX: &[u8] = b".titan-removed/";
+pub const REMOVAL_PREFIX: &[u8] = b".titan-removed/";
 
 /// Reserved input path that asks the agent to send the task's cache directories back along with its outputs, so that
 /// dependent tasks can reuse them. Only applies to tasks that run in a copy of the project.

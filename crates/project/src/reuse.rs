@@ -330,5 +330,5 @@ impl ReuseState {
 /// Hashes all that determines the rows of `array`, given the outputs of the jobs that it reads.
 fn rows_source_hash<'a>(array: &DeferredArray, files: impl Iterator<Item = (&'a [u8], CommittedContent)>) -> BlobId {
     let files: BTreeSet<(&[u8], BlobId)> = files.filter_map(|(path, content)| Some((path, content.blob()?))).collect();
-    BlobId::of(codec::encode_large(&(&array.definition, files)).unwrap_or_default())
+    BlobId::of(codec::encode_large(&(array.definition.with_relative_job_ids(), files)).unwrap_or_default())
 }

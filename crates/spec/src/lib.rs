@@ -5,7 +5,7 @@
 //! - [`batch_file`]: parsing and validation of TOML batch files.
 //! - [`hosts`]: host selection, and checks of resource requests against the selected hosts.
 //! - [`order`]: the dependency order of tasks.
-//! - [`paths`]: declared inputs and outputs. [`project_dir`]: which absolute paths are inside the project.
+//! - [`paths`]: declared inputs and outputs. [`project_dir`]: gives each of their paths one spelling.
 //! - [`output_check`]: checks that an output can be written.
 //! - [`glob`]: glob expansion and exclude patterns.
 //! - [`file_option`]: kernel options whose value is a file name.

@@ -269,7 +269,10 @@ fn generate_operation(rng: &mut SeededRng, files: &[&'static str], tag: &str, is
         16 => (format!("rm -rf {EMPTY_DIR}/{}", rng.pick(&["", "inner"])), vec![], vec![EMPTY_DIR]),
         17 => {
             let directory = rng.pick(&["w/sub", "w/out", EMPTY_DIR]);
-            (format!("chmod {} {directory}", rng.pick(&["700", "o-rx", "g+rx"])), vec![], vec![directory])
+            let mode = rng.pick(&["700", "o-rx", "g+rx"]);
+            // A successor gets an added permission only if no independent task has changed the directory's entries.
+            let entries = FILES.into_iter().filter(|file| mode.contains('+') && file.starts_with(directory));
+            (format!("chmod {mode} {directory}"), entries.collect(), vec![directory])
         }
         _ => (format!("rm -f '{file}'"), vec![], vec![file]),
     };

@@ -48,11 +48,14 @@ fn omitted_output_of_an_earlier_run_is_not_passed_on() {
         let output = run(&env, &format!("{mode} --reuse --set hits=a"));
         assert_eq!(sorted_lines(&output), ["a"; 6].join(","), "{mode}");
         output.assert_stderr_contains("did not write: out/b").assert_stderr_excludes("warning");
+        output.assert_stderr_excludes(".titan-removed");
         assert_eq!(env.read_text("out/b"), "b\n", "the old file stays");
         // The task that wrote nothing is reused, and still hides the old file.
         assert_eq!(printed(&env, &format!("{mode} --reuse --set hits=a --force dir --force synced")), "a,a", "{mode}");
-        let only = "--only job --only glob --only dir --only named --only shared --only synced";
-        assert_eq!(printed(&env, &format!("{mode} --set hits=a {only}")), ["a"; 6].join(","), "{mode}");
+        let only = "--only job --only glob --only dir --only named --only synced";
+        assert_eq!(printed(&env, &format!("{mode} --set hits=a {only}")), ["a"; 5].join(","), "{mode}");
+        assert_eq!(printed(&env, &format!("{mode} --reuse --set hits=a")), "", "{mode}");
+        assert_eq!(printed(&env, &format!("{mode} --set hits=a --only shared")), "a", "{mode}");
     }
 }
 
@@ -79,11 +82,40 @@ fn omitted_directory_of_an_earlier_run_is_not_passed_on() {
 
 #[test]
 fn required_input_fails_if_its_output_was_omitted_although_an_old_file_exists() {
-    let env = project(HITS, &[SEARCH, "name = 'read' | after = ['search'] | inputs = ['out/b'] | shell = 'true'"]);
-    run(&env, "");
-    try_run(&env, "--fresh --set hits=a")
-        .assert_exit_code(1)
-        .assert_stderr_contains("input 'out/b' is an optional output");
+    for declaration in [
+        "inputs = ['out/b']",
+        "inputs = ['out/./b']",
+        "inputs = ['../work/out/b']",
+        "inputs = ['link']",
+        "inputs = [{ from = 'out/b', to = 'c' }]",
+        "stdin = 'out/b'",
+        "stdin = 'out/b' | split = { chunks = 1 }",
+    ] {
+        let env = with_host(project(
+            HITS,
+            &[SEARCH, &format!("name = 'read' | after = ['search'] | {declaration} | shell = 'true'")],
+        ));
+        sh(&env, "mkdir out; touch out/b; ln -s out/b link");
+        run(&env, "");
+        for options in ["", "--only read", ON_HOST] {
+            let output = try_run(&env, &format!("--fresh --set hits=a {options}")).assert_exit_code(1);
+            output.assert_stderr_contains("is an optional output that its task did not write");
+        }
+    }
+}
+
+#[test]
+fn optional_input_is_not_skipped_if_it_is_a_dangling_symlink_or_in_the_home_directory() {
+    let env = project(
+        "",
+        &[
+            "name = 'a' | array = { f = { lines = 'list' } } | inputs = [{ path = '{f}', optional = true }] | shell = 'cat {f}'",
+        ],
+    );
+    sh(&env, "echo text > ~/f; echo '~/f' > list");
+    assert_eq!(printed(&env, ""), "text");
+    sh(&env, "ln -s nowhere link; echo link > list");
+    try_run(&env, "").assert_exit_code(1).assert_stderr_contains("input 'link' does not exist");
 }
 
 #[test]

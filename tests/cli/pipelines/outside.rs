@@ -36,6 +36,7 @@ fn command_works_as_written() {
         ("--base $data/ref --setup \"export REF=\\$(cat $data/ref)\" printenv ::: REF", "ref"),
         ("-i {} -s 'cd {//} && cat {/}' ::: $data/ref", "ref"),
         ("-i {} --env F=$data/ref -s 'mkdir work; cd work; cat {} \"$F\"' ::: $data/ref", "ref ref"),
+        ("-i {} -s 'mkdir work; ln -s {} work/in; cat work/in' ::: $data/ref", "ref"),
         ("-i {} -s 'echo * | grep -c titan; cat {}' ::: $data/ref", "0 ref"),
     ] {
         let output = map(&env, arguments).assert_exit_code(0);
@@ -92,6 +93,38 @@ fn absolute_path_inside_the_project_is_the_relative_one() {
     let env = project_beside_data(&[]);
     let output = sh(&env, "ln -s p link; cd link; touch f; $titan map -i {} echo ::: $PWD/f $(pwd -P)/f");
     assert_eq!(output.stdout_text(), "f\nf\n");
+}
+
+#[test]
+fn jobs_may_spell_one_outside_file_differently() {
+    for (written, read) in [("../results/f", "{results}/f"), ("{results}/f", "../results/f")] {
+        let writer = format!("name = 'w' | shell = 'echo new > {written}' | outputs = ['{written}']");
+        let reader = format!("name = 'r' | shell = 'cat {read}'");
+        let env = project_beside_data(&[&writer, &format!("{reader} | inputs = ['{read}']")]);
+        env.write("results/f", "old\n");
+        try_run(&env, "").assert_exit_code(2).assert_stderr_contains("is produced by 'w', which is not a dependency");
+        for access in [
+            format!("after = ['w'] | inputs = ['{read}']"),
+            format!("after = ['w'] | shared_inputs = ['{read}']"),
+            format!("inputs = [{{ job = 'w' }}, '{read}']"),
+        ] {
+            let env = project_beside_data(&[&writer, &format!("{reader} | {access}")]);
+            env.write("results/f", "old\n");
+            let output = run(&env, ON_HOST);
+            output.assert_stderr_excludes("warning");
+            assert_eq!(sorted_lines(&output), "new", "{access}");
+        }
+    }
+}
+
+#[test]
+fn resume_does_not_take_outside_outputs_for_edits() {
+    let writer = "name = 'w' | shared_inputs = ['{data}'] | shell = 'echo new > {data}/ref' | outputs = ['{data}/ref']";
+    let env = project_beside_data(&[writer, "name = 'f' | after = ['w'] | shell = 'false'"]);
+    try_run(&env, "").assert_exit_code(1);
+    env.write("data/a.bam", "edit");
+    let output = env.run_titan("resume --retry-failed").assert_exit_code(1);
+    output.assert_stderr_contains(&format!("changed since the batch started: {};", env.path("data/a.bam").display()));
 }
 
 #[test]

@@ -53,6 +53,14 @@ fn empty_value_is_an_error_in_map_and_in_rows_from_another_job() {
 }
 
 #[test]
+fn empty_cell_that_widens_a_glob_gets_a_warning() {
+    for glob in ["raw/{extra}*", "{extra//}/raw/*"] {
+        let env = sheet_project("", &format!("shell = 'true' | inputs = ['{glob}']"));
+        run(&env, "--check").assert_stderr_contains("warning: in row 2 of 'a', an empty value turns an input into");
+    }
+}
+
+#[test]
 fn other_empty_placeholders_are_allowed() {
     let env =
         sheet_project("[vars]\nnone = ''", "shell = 'echo raw/*' | inputs = ['raw/{none}', '{none}raw/{main}{none}']");

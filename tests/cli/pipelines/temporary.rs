@@ -326,3 +326,17 @@ fn inputs_and_outputs_may_be_linked_into_the_same_directory() {
     assert_eq!(printed(&env, ""), "1,2");
     assert!(!env.path("work/1.t").exists());
 }
+
+#[test]
+fn rows_from_temporary_outputs_are_remembered_when_until_leaves_out_an_earlier_job() {
+    let env = project(
+        "",
+        &[
+            "name = 'other' | shell = 'true'",
+            "name = 'cut' | shell = 'echo cut; echo a > list' | outputs = ['list'] | temporary = true",
+            "name = 'use' | array = { v = { lines = 'list', from = 'cut' } } | shell = 'touch {v}' | outputs = ['{v}']",
+        ],
+    );
+    assert_eq!(printed(&env, ""), "cut");
+    assert_eq!(printed(&env, "--reuse --until use"), "");
+}

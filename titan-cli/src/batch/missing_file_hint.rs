@@ -45,23 +45,30 @@ const NO_REPOSITORY_PHRASES: [&str; 5] = [
 /// Returns a hint if the task failed to find a file, directory or Python module that exists locally.
 pub(super) fn suggest(batch: &Batch, job: &Job, example: &FailureExample) -> Option<String> {
     outside_value_hint(batch, job, example)
-        .or_else(|| outside_neighbor_hint(batch, example))
+        .or_else(|| outside_neighbor_hint(batch, job, example))
         .or_else(|| path_hint(batch, job, example))
         .or_else(|| module_hint(batch, job, example))
 }
 
-/// Returns a hint if the command has missed a file next to one that the task got from outside the project.
-fn outside_neighbor_hint(batch: &Batch, example: &FailureExample) -> Option<String> {
+/// Returns a hint if the command has missed a file in the mirror of the files outside the project.
+fn outside_neighbor_hint(batch: &Batch, job: &Job, example: &FailureExample) -> Option<String> {
     let lines = example.stderr.lines().filter(|line| mentions_any(line, &NOT_FOUND_PHRASES));
     let words = lines.flat_map(|line| line.split(is_separator)).filter(|word| outside::is_mirrored(word.as_bytes()));
     let mut local_paths = words.map(|word| outside::to_local_path(word.as_bytes()));
     let path = local_paths.find(|path| batch.root.join(path_from_bytes(path)).exists())?;
-    let declaration = if matches!(batch.kind, BatchKind::File(_)) { "in 'inputs'" } else { "with -i" };
-    Some(format!(
-        "the task did not find its copy of '{}': declare the file {declaration}, or use realpath before a script changes \
-         its directory, and start a new batch",
-        printable_path(&path)
-    ))
+    let files =
+        command::task_files(job, &example.values, u64::from(example.task_index) + 1, /* runs_in_scratch */ true);
+    let own_inputs = listing::list(&batch.root, &files.unwrap_or_default().inputs).unwrap_or_default();
+    let inputs = own_inputs.into_iter().chain(list_shared_inputs(batch, job, None).unwrap_or_default().files);
+    let task_path = outside::to_task_path(&path);
+    let advice = match batch.kind {
+        _ if inputs.into_iter().any(|input| input.task_path == *task_path) => {
+            "its path is relative to the task directory, so resolve it with realpath before leaving that directory"
+        }
+        BatchKind::File(_) => "declare the file in 'inputs'",
+        _ => "declare the file with -i",
+    };
+    Some(format!("the task did not find its copy of '{}': {advice}, and start a new batch", printable_path(&path)))
 }
 
 fn is_separator(character: char) -> bool {

@@ -102,6 +102,9 @@ impl FinalReport<'_> {
             FailureKind::OutputCollision => {
                 NextStep::NewBatch("give each task its own output with a placeholder, and start a new batch".to_owned())
             }
+            FailureKind::InputCollision => NextStep::NewBatch(
+                "give each input its own path in the task directory, and start a new batch".to_owned(),
+            ),
             _ => self.suggest_change_to_job(task, reason).map_or(NextStep::Retry, NextStep::NewBatch),
         }
     }

@@ -303,7 +303,7 @@ impl Command {
             }
             self.builder.job.run = RunSpec::Command(self.argv);
         }
-        self.builder.project_dir = ProjectDir::find(Path::new("."));
+        self.builder.project_dir = ProjectDir::find(Path::new("."), std::env::home_dir().as_deref());
         Ok(self.builder.build(FrontEnd::Library)?)
     }
 
@@ -346,7 +346,8 @@ mod tests {
             gpus = 0.5\ncpus = 2\nretries = 3\ncheckpoint = 'state'\ncheckpoint_interval = '5s'\nmemory = '1G'
             timeout = '1m'\nenv = { A = 1 }\ninterpreter = 'bash -e'
             setup = 'true'\ninputs = ['in*']\noutputs = ['out-{#}']";
-        let mut file = batch_file::parse(Path::new("b.toml"), "b.toml", toml, &Default::default()).unwrap();
+        let context = batch_file::BatchFileContext { home: std::env::home_dir(), ..Default::default() };
+        let mut file = batch_file::parse(Path::new("b.toml"), "b.toml", toml, &context).unwrap();
         let job = file.entries.remove(0).job;
         let expected = Job { name: program_name(), values: JobValues::Dynamic, workdir: Workdir::HostDefault, ..job };
         assert_eq!(command.into_job().unwrap(), expected);

@@ -22,7 +22,7 @@ impl Template {
             let segment_index = Some(index);
             match segment {
                 TemplateSegment::Text(text) => {
-                    pieces.push(Piece { text: text.clone(), placeholder: None, segment_index })
+                    pieces.push(Piece { text: text.clone(), placeholder: None, segment_index });
                 }
                 TemplateSegment::Placeholder(placeholder) => {
                     let texts = match placeholder {

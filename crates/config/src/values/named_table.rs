@@ -60,8 +60,8 @@ impl NamedTable {
     /// Parses the `contents` of a file. Without a `separator`, uses the one that gives the header the most columns.
     /// Rows that start with the `comment` mark are skipped.
     ///
-    /// A first line such as `#SampleID` is the header if that gives a valid table. Otherwise the leading `#` lines are
-    /// comments, of which the last is the header if it is as wide as the next row.
+    /// Without a `comment` mark, the first line is the header if that gives a valid table, even if it starts with `#`.
+    /// Otherwise, the leading comments are skipped, but the first or the last may be the header.
     pub fn parse(
         file_name: &str,
         contents: &Arc<[u8]>,
@@ -69,31 +69,46 @@ impl NamedTable {
         comment: Option<&[u8]>,
     ) -> Result<Self, TableError> {
         let source = TableSource { file_name, contents, separator, comment };
-        // With a `comment` mark, the user has said that a first line with it need not be the header.
-        let as_released = comment.is_none().then(|| source.read(LeadingComments::None));
         let mark = comment.unwrap_or(b"#");
-        let comment_count = source.count_leading_comments(mark);
-        match as_released {
-            Some(result) if result.is_ok() || comment_count == 0 => return result,
-            None if comment_count == 0 => return source.read(LeadingComments::None),
-            _ => {}
+        let comments = source.leading_comments(mark);
+        let (Some(first), Some(last)) = (comments.first(), comments.last()) else {
+            return source.read(HeaderPosition::FirstRow);
+        };
+        if comment.is_none()
+            && let Ok(table) = source.read(HeaderPosition::FirstRow)
+        {
+            return Ok(table);
         }
-        let [with_last_comment, without_comments] =
-            [comment_count - 1, comment_count].map(|count| LeadingComments::Skip { mark, count });
-        let separator = source.find_separator(with_last_comment);
-        let [comment_width, row_width] =
-            [with_last_comment, without_comments].map(|leading| source.first_row_width(separator, leading));
-        // Any comment is as wide as a single column.
-        let is_header = comment_width > 1 && (row_width == 0 || row_width == comment_width);
-        source.read(if is_header { with_last_comment } else { without_comments })
+        // As in QIIME's `#SampleID` and VCF's `#CHROM`.
+        let starts_with_name = |line: &[u8]| line.get(mark.len()).is_some_and(u8::is_ascii_alphabetic);
+        let is_sentence = |line: &[u8]| !starts_with_name(line) && memchr::memmem::find(line, b", ").is_some();
+        let below_comments = HeaderPosition::BelowComments { mark };
+        let first_index = starts_with_name(first).then_some(0);
+        let last_index = (comment.is_none() || !is_sentence(last)).then_some(comments.len() - 1);
+        for index in first_index.into_iter().chain(last_index) {
+            let position = HeaderPosition::InComment { mark, index };
+            let separator = source.find_separator(position);
+            let [width, row_width] =
+                [position, below_comments].map(|position| source.first_row_width(separator, position));
+            // Any comment is as wide as a single column.
+            let may_be_header = width > 1 || (comments.len() == 1 && starts_with_name(first));
+            if may_be_header && (row_width == 0 || row_width == width) {
+                match source.read(position) {
+                    Err(TableError::Invalid(ValuesError::Line { source: RowError::Preamble(_), .. })) => {}
+                    result => return result,
+                }
+            }
+        }
+        source.read(below_comments)
     }
 }
 
-/// The lines to skip above the header.
+/// Where a table's header is, given the comments at its start.
 #[derive(Clone, Copy)]
-enum LeadingComments<'a> {
-    None,
-    Skip { mark: &'a [u8], count: usize },
+enum HeaderPosition<'a> {
+    FirstRow,
+    InComment { mark: &'a [u8], index: usize },
+    BelowComments { mark: &'a [u8] },
 }
 
 struct TableSource<'a> {
@@ -104,51 +119,52 @@ struct TableSource<'a> {
 }
 
 impl TableSource<'_> {
-    fn open(&self, separator: u8, leading: LeadingComments<'_>) -> Result<TableReader, ValuesError> {
+    fn open(&self, separator: u8, position: HeaderPosition<'_>) -> Result<TableReader, ValuesError> {
         let delimiter = ValueDelimiter::AnyLineEnding;
         let text = Box::new(BomReader::new(Box::new(Cursor::new(Arc::clone(self.contents)))));
         let lines = LineReader::new(self.file_name.to_owned(), text, delimiter.clone(), ignore_warnings());
         let mut reader = TableReader::new(lines, &delimiter, ColumnFormat::for_spreadsheet(separator));
         reader.detect_preamble();
         reader.make_strict();
-        if let LeadingComments::Skip { mark, count } = leading {
-            reader.skip_comments(mark, count)?;
+        match position {
+            HeaderPosition::FirstRow => {}
+            HeaderPosition::InComment { mark, index } => _ = reader.skip_comments(mark, Some(index))?,
+            HeaderPosition::BelowComments { mark } => _ = reader.skip_comments(mark, None)?,
         }
         reader.ignore_later_rows_with(self.comment);
         Ok(reader)
     }
 
-    fn count_leading_comments(&self, mark: &[u8]) -> usize {
+    fn leading_comments(&self, mark: &[u8]) -> Vec<Vec<u8>> {
         // Reading the table reports any error.
-        self.open(b'\t', LeadingComments::None)
-            .and_then(|mut reader| reader.skip_comments(mark, usize::MAX))
-            .unwrap_or(0)
+        let reader = self.open(b'\t', HeaderPosition::FirstRow);
+        reader.and_then(|mut reader| reader.skip_comments(mark, None)).unwrap_or_default()
     }
 
     /// Returns the number of columns in the header, and whether it is a title.
-    fn score(&self, separator: u8, leading: LeadingComments<'_>) -> (usize, bool) {
+    fn score(&self, separator: u8, position: HeaderPosition<'_>) -> (usize, bool) {
         // A title reveals nothing about the separator, but the one under which it is recognized is better than none.
-        match self.open(separator, leading).and_then(|mut reader| reader.read_header(/* is_file */ true)) {
+        match self.open(separator, position).and_then(|mut reader| reader.read_header(/* is_file */ true)) {
             Ok(header) => (header.map_or(0, |header| header.names().len()), false),
             Err(ValuesError::Line { source: RowError::Preamble(_), .. }) => (1, true),
             Err(_) => (0, false),
         }
     }
 
-    fn find_separator(&self, leading: LeadingComments<'_>) -> u8 {
+    fn find_separator(&self, position: HeaderPosition<'_>) -> u8 {
         // With a single column, only a tab leaves the punctuation in its values alone.
-        let best = || SEPARATORS.into_iter().max_by_key(|separator| self.score(*separator, leading));
+        let best = || SEPARATORS.into_iter().max_by_key(|separator| self.score(*separator, position));
         self.separator.or_else(best).unwrap_or(b',')
     }
 
     /// Returns the number of cells in the first row that is not skipped.
-    fn first_row_width(&self, separator: u8, leading: LeadingComments<'_>) -> usize {
-        let first_row = self.open(separator, leading).ok().and_then(|mut reader| reader.next()?.ok());
+    fn first_row_width(&self, separator: u8, position: HeaderPosition<'_>) -> usize {
+        let first_row = self.open(separator, position).ok().and_then(|mut reader| reader.next()?.ok());
         first_row.map_or(0, |cells| cells.len())
     }
 
-    fn read(&self, leading: LeadingComments<'_>) -> Result<NamedTable, TableError> {
-        let mut reader = self.open(self.find_separator(leading), leading)?;
+    fn read(&self, position: HeaderPosition<'_>) -> Result<NamedTable, TableError> {
+        let mut reader = self.open(self.find_separator(position), position)?;
         let header =
             reader.read_header(/* is_file */ true)?.ok_or_else(|| TableError::NoHeader(self.file_name.to_owned()))?;
         Ok(NamedTable {
@@ -198,6 +214,13 @@ mod tests {
             ("# June run\n\n# by \"Ann\nname,dose\na,1\n", None, "name dose", "a"),
             ("# June run, repeated\nname\tdose\na\t1\n", None, "name dose", "a"),
             ("# June run\nname\na\n#b\n", Some("#"), "name", "a"),
+            ("#SampleID\tlane\n#q2:types\tnumeric\na\t1\n", Some("#"), "sampleid lane", "a"),
+            ("#SampleID\tlane\n#a note\na\tx\nb\ty\n", None, "sampleid lane", "a b"),
+            ("#SampleID\tlane\n#a note\na\tx\nb\ty\n", Some("#"), "sampleid lane", "a b"),
+            ("#SampleID\na\n#b\n", Some("#"), "sampleid", "a"),
+            ("# note\n# x,y\n1,2\n", Some("#"), "x y", "1"),
+            ("# by Ann, 2024\nname,dose\na,1\n", None, "name dose", "a"),
+            ("# by Ann, core facility\nname,file\na,x\n", Some("#"), "name file", "a"),
             ("%% note\nname,dose\n%a,1\n#b,2\n", Some("%"), "name dose", "#b"),
         ] {
             let table = NamedTable::parse("s", &contents.as_bytes().into(), None, comment.map(str::as_bytes)).unwrap();

@@ -83,20 +83,25 @@ impl TableReader {
         self.comment_mark = mark.map(<[u8]>::to_vec);
     }
 
-    /// Skips up to `max_count` lines that start with `mark`, and the empty lines between them. Returns their number.
-    pub(super) fn skip_comments(&mut self, mark: &[u8], max_count: usize) -> Result<usize, ValuesError> {
-        let mut count = 0;
-        while count < max_count
-            && let Some((line_number, line)) = self.next_line()?
-        {
+    /// Skips and returns the leading lines that start with `mark`. The one at `kept_index` is read again as a row.
+    pub(super) fn skip_comments(
+        &mut self,
+        mark: &[u8],
+        kept_index: Option<usize>,
+    ) -> Result<Vec<Vec<u8>>, ValuesError> {
+        let mut comments = Vec::new();
+        while let Some((line_number, line)) = self.next_line()? {
             if is_comment(&line, mark) {
-                count += 1;
+                comments.push((line_number, line));
             } else if !line.iter().all(|byte| b" \t,;".contains(byte)) {
                 self.pushed_back_lines.push_front((line_number, line));
                 break;
             }
         }
-        Ok(count)
+        if let Some(kept) = kept_index.and_then(|index| comments.get(index)) {
+            self.pushed_back_lines.push_front(kept.clone());
+        }
+        Ok(comments.into_iter().map(|(_, line)| line).collect())
     }
 
     /// Skips the first line, unless it is needed to recognize a sample sheet.

@@ -16,6 +16,7 @@ use titan_project::files::check::OutputCheck;
 use titan_project::files::chunk::SplitCache;
 use titan_project::files::contents::{InputHasher, InputListing};
 use titan_project::files::named::NamedFileWatch;
+use titan_project::files::omitted::OmittedOutputs;
 use titan_project::files::provenance::ProvenanceCheck;
 use titan_project::files::{InputError, SharedVersionIndex, TaskFiles};
 use titan_project::reuse::TaskSignature;
@@ -75,6 +76,7 @@ pub(crate) struct StagingContext {
     split_cache: SplitCache,
     /// The versions of the output files that tasks have committed so far.
     pub(crate) committed_outputs: SharedVersionIndex,
+    omitted_outputs: OmittedOutputs,
     journal: BatchJournal,
     /// Whether the project is the copy that the leader of a detached batch has.
     is_leader: bool,
@@ -159,6 +161,7 @@ impl StagingContext {
             is_leader: directory.journal().recovery_scope() != RecoveryScope::SameMachine,
             provenance: matches!(batch.kind, BatchKind::File(_))
                 .then(|| ProvenanceCheck::new(batch, committed_outputs.clone())),
+            omitted_outputs: OmittedOutputs::new(batch, committed_outputs.clone()),
             hasher,
             named_files,
             split_cache: SplitCache::default(),

@@ -11,7 +11,6 @@ use titan_project::files::chunk::{ChunkPosition, TaskChunk};
 use titan_project::files::named::NamedPaths;
 use titan_project::reuse::TaskSignature;
 use titan_proto::command::{CheckpointConfig, CommandArg, CommandTask, Secret};
-use titan_proto::files::{OutputPattern, parent_dirs};
 use titan_proto::message::TaskPayload;
 use titan_spec::batch::command_line::command_line;
 use titan_spec::batch::deferred::DeferredArray;
@@ -227,8 +226,7 @@ impl JobTasks for CommandTasks {
 ///
 /// Fails if a value expands to an invalid path.
 pub fn task_files(job: &Job, values: &[Vec<u8>], number: u64, runs_in_scratch: bool) -> Result<TaskFiles, TaskError> {
-    let has_predecessors = !job.dependencies.is_empty() || !job.omitted_paths.is_empty();
-    let shared_inputs = if has_predecessors { job.shared_inputs.clone() } else { Vec::new() };
+    let shared_inputs = if job.dependencies.is_empty() { Vec::new() } else { job.shared_inputs.clone() };
     let mut files = TaskFiles { shared_inputs, is_synced: job.sync.is_some(), ..TaskFiles::default() };
     job.checkpoint.iter().try_for_each(|checkpoint| checkpoint.expand_path(values, number).map(drop))?;
     job.check_row_paths(values, number)?;
@@ -239,9 +237,15 @@ pub fn task_files(job: &Job, values: &[Vec<u8>], number: u64, runs_in_scratch: b
             _ => files.inputs.extend(input.expand(values, number, &job.project_dir)?),
         }
     }
-    files.omitted_paths = omitted_paths(job, &files.inputs);
-    if matches!(job.stdin, StdinSpec::File(_)) && runs_in_scratch {
-        files.inputs.extend(job.stdin_input(values, number)?);
+    if job.has_shared_inputs() {
+        files.omitted_paths.extend(job.omitted_paths.iter().cloned());
+    }
+    if let StdinSpec::File(stdin) = &job.stdin {
+        if runs_in_scratch {
+            files.inputs.extend(job.stdin_input(values, number)?);
+        } else if job.workdir == Workdir::Auto {
+            files.stdin_in_project = Some(OsString::from_vec(stdin.expand_text(values, number)).into());
+        }
     }
     files.chunk = stdin_chunk(&job.stdin, values, number);
     if files.chunk.is_none() && job.stdin.is_chunk() {
@@ -254,22 +258,6 @@ pub fn task_files(job: &Job, values: &[Vec<u8>], number: u64, runs_in_scratch: b
         files.outputs.push(DeclaredOutput::all_files());
     }
     Ok(files)
-}
-
-/// Returns those of the job's omitted paths that a task could get.
-fn omitted_paths(job: &Job, inputs: &[DeclaredInput]) -> Vec<Vec<u8>> {
-    if job.has_shared_inputs() {
-        return job.omitted_paths.iter().cloned().collect();
-    }
-    let mut paths = Vec::new();
-    for input in inputs.iter().filter(|_| !job.omitted_paths.is_empty()) {
-        let pattern = OutputPattern { text: input.local_path.clone(), is_glob: input.is_glob };
-        let prefix = pattern.literal_prefix();
-        let inside = job.omitted_paths.range(prefix.to_vec()..).take_while(|path| path.starts_with(prefix));
-        let around = parent_dirs(prefix).filter_map(|dir| job.omitted_paths.get(dir));
-        paths.extend(inside.chain(around).cloned());
-    }
-    paths
 }
 
 /// Returns the part of a split file that is a task's stdin. The path of a saved pipe is relative to the batch

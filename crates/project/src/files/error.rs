@@ -39,7 +39,9 @@ pub enum InputError {
     SameDestination { first: String, second: String, destination: String },
     #[error("input '{0}' is not a regular file, directory or symlink")]
     SpecialFile(String),
-    #[error("input '{link}' is a symlink to '{target}', which is outside the uploaded files")]
+    #[error(
+        "input '{link}' is a symlink to '{target}', which is outside the uploaded files; to send its target, declare the symlink by name or with a glob"
+    )]
     ExternalSymlink { link: String, target: String },
     #[error("input '{}' changed during the upload", printable_path(path_to_bytes(.0)))]
     ChangedDuringUpload(PathBuf),

@@ -303,8 +303,9 @@ fn to_input_error(matched_path: &[u8], error: io::Error, was_discovered: bool) -
 /// optional input may have none.
 fn find_matched_paths(root: &Path, input: &DeclaredInput) -> Result<Vec<Vec<u8>>, InputError> {
     if !input.is_glob {
-        let is_skipped = input.is_optional
-            && matches!(resolve_path(root, path_from_bytes(&input.local_path)).try_exists(), Ok(false));
+        // A dangling symlink is a mistake, and not an absent file.
+        let metadata = || resolve_path(root, path_from_bytes(&input.local_path)).symlink_metadata();
+        let is_skipped = input.is_optional && metadata().is_err_and(|error| error.kind() == io::ErrorKind::NotFound);
         return Ok(if is_skipped { Vec::new() } else { vec![input.local_path.clone()] });
     }
     // Each match starts with the same `input.prefix_len` bytes as the pattern, such as `/data/`, so
@@ -505,6 +506,9 @@ mod tests {
         assert!(matches!(files[0].kind, InputFileKind::File { .. }));
         symlink("../../x", root.join("d/out")).unwrap();
         let error = task_paths(root, literal("d")).unwrap_err();
-        assert_eq!(error, "input 'd/out' is a symlink to '../../x', which is outside the uploaded files");
+        assert_eq!(
+            error,
+            "input 'd/out' is a symlink to '../../x', which is outside the uploaded files; to send its target, declare the symlink by name or with a glob"
+        );
     }
 }

@@ -17,6 +17,7 @@
 //! - [`output_tree`]: presents a job's outputs to the axes that fan out over them.
 //! - [`provenance`]: finds the files that a task reads although no predecessor produced them. `output_catalog`: finds
 //!   whether a file could be an output.
+//! - [`omitted`]: hides the old files at the paths of optional outputs that were left out.
 //! - `temporary`: finds the temporary outputs that a task reads.
 //! - [`check`]: verifies that a host sends only the declared outputs.
 //! - `companions`: recognizes files that are valid only together, such as a database and its write-ahead log.
@@ -34,6 +35,7 @@ pub(crate) mod hash_cache;
 pub mod implied_dirs;
 pub mod listing;
 pub mod named;
+pub mod omitted;
 pub mod output_catalog;
 pub mod output_tree;
 pub(crate) mod part_list;
@@ -44,7 +46,7 @@ mod version_file;
 pub(crate) mod version_index;
 pub mod view;
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use titan_proto::id::JobId;
 
@@ -61,8 +63,8 @@ pub struct TaskFiles {
     pub input_joins: Vec<usize>,
     /// The task's own inputs.
     pub inputs: Vec<DeclaredInput>,
-    /// The inputs that all tasks of the job share. They are used only to look up what upstream tasks wrote or left
-    /// out, so the list is empty if the job has no predecessors.
+    /// The inputs that all tasks of the job share. They are used only to look up newer versions that upstream tasks
+    /// wrote, so the list is empty if the job has no dependencies.
     pub shared_inputs: Vec<DeclaredInput>,
     /// The task's stdin, if a file is split among the tasks.
     pub chunk: Option<chunk::TaskChunk>,
@@ -71,7 +73,9 @@ pub struct TaskFiles {
     /// Whether the task receives the whole project (`--sync`), and sends back only the files that it created or
     /// changed.
     pub is_synced: bool,
-    /// Local paths that the task must not get. See [`Job::omitted_paths`](titan_spec::batch::Job::omitted_paths).
+    /// The task's stdin, if the task runs in the project and opens the file there.
+    pub stdin_in_project: Option<PathBuf>,
+    /// Local paths to remove from the shared inputs. See [`Job::omitted_paths`](titan_spec::batch::Job::omitted_paths).
     pub omitted_paths: Vec<Vec<u8>>,
 }
 

@@ -52,8 +52,8 @@ pub struct VersionIndex {
     /// The journal's notes about outputs that were saved under another name, or could not be written to the project.
     pub(crate) renamed_or_blocked_notes: BTreeMap<(TaskId, PathKey), OutputNoteKind>,
     absent_outputs: BTreeSet<(TaskId, PathKey)>,
-    /// Whether any task has left out an optional output.
-    pub(super) has_omitted_outputs: bool,
+    /// The optional outputs that tasks have left out, in the order of their commits.
+    pub(super) omitted_paths: Vec<PathKey>,
     /// The warnings for the user about each path, with the last task that caused each one.
     pub(crate) caveats: BTreeMap<(OutputCaveat, PathKey), TaskId>,
     /// Paths at which the outputs of two tasks have conflicted.
@@ -214,7 +214,9 @@ impl VersionIndex {
             .collect();
         for &CommittedFile { ref path, prefix_len, content } in files {
             let committed_path = PathKey::from(&path[..]);
-            self.has_omitted_outputs |= content == CommittedContent::Omitted;
+            if content == CommittedContent::Omitted {
+                self.omitted_paths.push(PathKey::clone(&committed_path));
+            }
             if let Some(blob) = content.blob() {
                 let author = Some(task).filter(|_| !content.is_unchanged());
                 self.content_history.insert((PathKey::clone(&committed_path), blob, author));

@@ -41,8 +41,8 @@ pub struct InputView {
     inherited_versions: BTreeMap<Vec<u8>, (Vec<u8>, OutputVersion)>,
     /// The task paths of the optional outputs that predecessors left out. Any local file there is from an earlier run.
     omitted_paths: BTreeSet<Vec<u8>>,
-    /// Whether the task has shared inputs, from which the omitted paths must be removed.
-    has_shared_inputs: bool,
+    /// Those of `omitted_paths` at which the shared inputs have an old file.
+    omitted_shared_paths: Vec<Vec<u8>>,
     /// For each local path that several predecessors wrote, the mode and modification time of every version that has
     /// the same content and location as the inherited one.
     attributes_of_identical_versions: BTreeMap<Vec<u8>, Vec<FileAttributes>>,
@@ -75,7 +75,6 @@ impl InputView {
         let is_omitted =
             |_: &Vec<u8>, (_, version): &mut (Vec<u8>, OutputVersion)| version.content == CommittedContent::Omitted;
         view.omitted_paths.extend(view.inherited_versions.extract_if(.., is_omitted).map(|(path, _)| path));
-        view.has_shared_inputs = task_files.is_synced || !task_files.shared_inputs.is_empty();
         view.omitted_paths.extend(task_files.omitted_paths.iter().map(|path| outside::to_task_path(path).into_owned()));
         view
     }
@@ -85,6 +84,25 @@ impl InputView {
             && self.inherited_versions.is_empty()
             && self.omitted_paths.is_empty()
             && self.output_directories.is_empty()
+    }
+
+    /// Makes the listing remove the old files at omitted paths from the `shared` inputs.
+    pub fn remove_omitted_from(&mut self, shared: &InputListing) {
+        let is_shared = |path: &&Vec<u8>| {
+            let rest = &shared.entries[shared.entries.partition_point(|entry| entry.path < **path)..];
+            let mut similar = rest.iter().take_while(|entry| entry.path.starts_with(path));
+            similar.any(|entry| matches!(entry.path.get(path.len()), None | Some(b'/')))
+        };
+        let paths = self.omitted_paths.iter().filter(|path| !self.inherited_versions.contains_key(*path));
+        self.omitted_shared_paths = paths.filter(is_shared).cloned().collect();
+    }
+
+    /// Returns the local paths that the task cannot run without, and that no predecessor has written.
+    pub fn required_project_paths(&self) -> impl Iterator<Item = &Path> {
+        let is_required = |input: &&DeclaredInput| {
+            !input.is_optional && !input.is_glob && !self.inherited_versions.contains_key(&*input.task_path())
+        };
+        self.project_inputs.iter().filter(is_required).map(|input| path_from_bytes(&input.local_path))
     }
 
     /// Returns `true` if a predecessor left out the path or a directory around it, and no other one wrote it.
@@ -234,7 +252,7 @@ impl InputView {
 
     /// Adds the omitted outputs that may be directories around the files that an input matches.
     fn add_omitted_directories(&mut self, task: TaskId, input: &DeclaredInput, version_index: &VersionIndex) {
-        if !version_index.has_omitted_outputs {
+        if version_index.omitted_paths.is_empty() {
             return;
         }
         let pattern = OutputPattern { text: input.local_path.clone(), is_glob: input.is_glob };
@@ -365,10 +383,8 @@ impl InputView {
             let path = &file.task_path;
             !inherited_files.contains_key(path) && !absent_digests.contains_key(path) && !self.is_omitted(path)
         });
-        if self.has_shared_inputs {
-            for path in self.omitted_paths.iter().filter(|path| !self.inherited_versions.contains_key(*path)) {
-                inherited_files.insert(path.clone(), removal_entry(path));
-            }
+        for path in &self.omitted_shared_paths {
+            inherited_files.insert(path.clone(), removal_entry(path));
         }
         for file in &files {
             implied_dirs.add_parents(&file.task_path, &file.local_path);

@@ -5,6 +5,7 @@ use std::fmt;
 
 use titan_config::text::pluralize;
 use titan_manager::journal::{PartList, SignaturePart};
+use titan_proto::files::{REMOVAL_PREFIX, outside};
 use titan_proto::id::TaskId;
 use titan_spec::paths::printable_path;
 use titan_store::naming::TaskNaming;
@@ -99,7 +100,14 @@ fn describe_change(part: &SignaturePart, change: Change) -> String {
         SignaturePart::Service(name) => format!("the service '{name}' {change}"),
         SignaturePart::PythonEnvironment => format!("the Python environment {change}"),
         SignaturePart::OldOutputs => "the old outputs in its copy of the project have changed".to_owned(),
-        SignaturePart::File(path) => format!("{} {change}", printable_path(path)),
+        SignaturePart::File(path) => {
+            let (path, change) = match (path.strip_prefix(REMOVAL_PREFIX), change) {
+                (Some(removed), Change::Added) => (removed, Change::Removed),
+                (Some(removed), _) => (removed, Change::Modified),
+                (None, _) => (&path[..], change),
+            };
+            format!("{} {change}", printable_path(&outside::to_local_path(path)))
+        }
     }
 }
 

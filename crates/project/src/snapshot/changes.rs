@@ -3,16 +3,17 @@
 //! This includes the user's edits of a task's outputs, because those are inputs of the task's *successors*: the tasks
 //! that depend on it.
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::Path;
 
 use titan_manager::journal::{CommittedContent, OutputNoteKind, RecoveredState};
 use titan_platform::timestamps;
-use titan_proto::files::BlobId;
+use titan_proto::files::{BlobId, outside};
 use titan_proto::id::TaskId;
 use titan_spec::batch::{Batch, InputSpec};
-use titan_spec::paths::{DeclaredInput, path_from_bytes};
+use titan_spec::paths::{DeclaredInput, path_from_bytes, task_path_of};
 use titan_store::hash::hash_file;
 use titan_store::versions::VersionStore;
 
@@ -161,6 +162,9 @@ impl InputSnapshot {
                 .extend(current_files.into_keys().filter(|task_path| !output_paths.contains(&task_path[..])));
         }
         changes.unrecoverable_paths.retain(|task_path| changes.modified_paths.contains(task_path));
+        for paths in [&mut changes.modified_paths, &mut changes.added_paths, &mut changes.unrecoverable_paths] {
+            *paths = paths.iter().map(|task_path| outside::to_local_path(task_path).into_owned()).collect();
+        }
         changes.add_edited_outputs(batch, &VersionStore::new(batch_dir), recovered);
         // If the Python dependencies have changed and no other path is modified, report the main dependency file, such
         // as `pyproject.toml`.
@@ -191,12 +195,12 @@ fn is_unchanged(snapshot_entry: &SnapshotEntry, current_file: &InputFile) -> boo
 }
 
 /// Returns the paths at which the batch's tasks have committed outputs. Deletions are not included.
-fn committed_output_paths(recovered: &RecoveredState) -> BTreeSet<&[u8]> {
+fn committed_output_paths(recovered: &RecoveredState) -> BTreeSet<Cow<'_, [u8]>> {
     recovered
         .committed_files()
         .flat_map(|(_, files)| files)
         .filter(|file| file.content.exists())
-        .map(|file| &file.path[..])
+        .map(|file| task_path_of(&file.path, file.prefix_len as usize))
         .collect()
 }
 

@@ -186,14 +186,7 @@ impl JobBuilder {
         if job.is_command() {
             let exclude = self.exclude.into_iter().flatten().map(|pattern| pattern.0);
             job.sync = syncs_project.then(|| ProjectSync { exclude: exclude.collect() });
-            for mut input in self.shared_inputs.unwrap_or_default() {
-                if input.is_mirrored() {
-                    job.translated_paths.add(&input.local_path, input.is_glob);
-                    let path = self.project_dir.relativize(&input.local_path, input.is_glob);
-                    input = DeclaredInput::new_shared(&path, input.is_glob).expect("the absolute path was valid");
-                }
-                job.shared_inputs.push(input);
-            }
+            job.shared_inputs = self.shared_inputs.unwrap_or_default();
             job.has_venv = self.venv == Some(true);
             job.request.gpu_thousandths = self.gpus.map_or(0, |gpus| gpus.thousandths);
             match self.checkpoint.map(|path| Checkpoint::new(path, self.checkpoint_interval)).transpose() {
@@ -212,7 +205,7 @@ impl JobBuilder {
         }
 
         if job.has_files() {
-            job.project_dir = self.project_dir;
+            job.set_project_dir(self.project_dir);
         }
         if let Err(error) = job.resolve_constant_limits() {
             reject(error.option, JobErrorKind::Limit(Box::new(error)));

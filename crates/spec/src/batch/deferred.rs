@@ -199,9 +199,27 @@ impl ArrayDefinition {
         }
     }
 
+    /// Returns a copy that stays the same if the batch leaves other jobs out, which changes the IDs of the rest.
+    #[must_use]
+    pub fn with_relative_job_ids(&self) -> Self {
+        let producers = self.producers();
+        let mut ranks = vec![JobId(0); producers.last().map_or(0, |last| last.0 as usize + 1)];
+        for (producer, rank) in producers.iter().zip(0..) {
+            ranks[producer.0 as usize] = JobId(rank);
+        }
+        let mut definition = self.clone();
+        definition.renumber_jobs(&ranks);
+        definition
+    }
+
     /// Returns the text that error messages about columns end with.
     pub(crate) fn describe_headers(&self) -> String {
-        self.axes.iter().flat_map(|axis| &axis.header).map(|header| format!("; the header is {header}")).collect()
+        let describe = |header: &String| {
+            let hint =
+                if header.starts_with("'# ") { " (to skip that line, add comment = \"#\" to the axis)" } else { "" };
+            format!("; the header is {header}{hint}")
+        };
+        self.axes.iter().flat_map(|axis| &axis.header).map(describe).collect()
     }
 
     /// Checks the names and the lengths of the axes, as far as they are known.

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 use titan_config::as_text;
-use titan_config::templates::{Template, ValueSelector};
+use titan_config::templates::{Placeholder, Template, ValueSelector};
 use titan_proto::files::{outside, parent_dirs};
 
 use super::deferred::DeferredArray;
@@ -79,7 +79,7 @@ impl Row<'_> {
     fn trusted_dir(&self, template: &Template) -> Option<Vec<u8>> {
         let mut text = Vec::new();
         for piece in template.pieces(self.values, self.number) {
-            if let Some(ValueSelector::At(position)) = piece.placeholder.and_then(|placeholder| placeholder.selector())
+            if let Some(ValueSelector::At(position)) = piece.placeholder.and_then(Placeholder::selector)
                 && self.array.definition.is_from_outputs(&self.array.columns[position])
             {
                 text.truncate(text.iter().rposition(|byte| *byte == b'/').map_or(0, |slash| slash + 1));

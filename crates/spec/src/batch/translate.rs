@@ -14,7 +14,8 @@ use titan_proto::files::{has_glob, outside, unescape_glob};
 
 use super::job::{InputSpec, Job, RunSpec, expand_command, shell_args};
 use super::path_template::PathTemplate;
-use crate::paths::{contains_slash_dot_slash, normalize};
+use crate::paths::{DeclaredInput, contains_slash_dot_slash, normalize};
+use crate::project_dir::ProjectDir;
 
 /// The characters that can precede and follow a path in a command.
 const DELIMITERS: &[u8] = b" \t\n=:,;|&<>()`@";
@@ -25,7 +26,7 @@ const MAX_WORD_ENDS: usize = 32;
 /// Stands for [`AgentPlaceholder::TaskDirPrefix`] until the command is quoted. No command contains it.
 const TASK_DIR_MARKER: u8 = 0;
 
-/// Declared paths that are absolute or start with `..`, as the user wrote them.
+/// Declared paths that are absolute or start with `..`, in their [`comparable`] form.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TranslatedPaths {
     /// Each path followed by a slash, or the text of a glob up to its first wildcard.
@@ -47,9 +48,9 @@ impl TranslatedPaths {
     }
 
     /// Adds a declared path or glob. Returns `false` if it needs no translation.
-    pub(crate) fn add(&mut self, text: &[u8], is_glob: bool) -> bool {
-        let path = comparable(text);
-        if !outside::is_outside(&path) || contains_slash_dot_slash(text) {
+    pub(crate) fn add(&mut self, text: &[u8], is_glob: bool, project: &ProjectDir) -> bool {
+        let path = comparable(text, project);
+        if !is_translatable(&path) || contains_slash_dot_slash(text) {
             return false;
         }
         let prefix = if is_glob && has_glob(&path) { literal_start(&path) } else { [&path[..], b"/"].concat() };
@@ -69,15 +70,16 @@ impl TranslatedPaths {
         path: &PathTemplate,
         values: &[Vec<u8>],
         number: u64,
+        project: &ProjectDir,
         select: impl Fn(&[u8]) -> &[u8],
     ) {
         for values in path.values_per_path(values) {
             let text = path.expand_path(values, number);
             let is_declared = matches!(path.is_skipped(&text, values, number), Ok(false));
-            if is_declared && !contains_slash_dot_slash(&text) && self.add(select(&text), path.has_glob()) {
+            if is_declared && !contains_slash_dot_slash(&text) && self.add(select(&text), path.has_glob(), project) {
                 let first_value =
                     path.pieces(values, number).into_iter().next().filter(|piece| piece.placeholder.is_some());
-                let stem = first_value.map(|piece| comparable(&piece.text));
+                let stem = first_value.map(|piece| comparable(&piece.text, project));
                 self.stems.extend(stem.filter(|stem| !self.includes(stem)));
             }
         }
@@ -86,6 +88,22 @@ impl TranslatedPaths {
     fn includes(&self, path: &[u8]) -> bool {
         let with_slash = [path, b"/"].concat();
         self.stems.contains(path) || (1..=with_slash.len()).any(|end| self.prefixes.contains(&with_slash[..end]))
+    }
+}
+
+impl Job {
+    /// Tells the job where the project is, which decides how its shared inputs are spelled.
+    pub(crate) fn set_project_dir(&mut self, project: ProjectDir) {
+        for input in self.shared_inputs.iter_mut().filter(|input| input.prefix_len == 0) {
+            self.translated_paths.add(&input.local_path, input.is_glob, &project);
+            // The path has only lost or gained leading directories, so it is still valid.
+            if let Ok(respelled) =
+                DeclaredInput::new_shared(&project.relativize(&input.local_path, input.is_glob), input.is_glob)
+            {
+                *input = respelled;
+            }
+        }
+        self.project_dir = project;
     }
 }
 
@@ -118,7 +136,7 @@ impl<'a> TaskCommand<'a> {
     pub fn new(job: &'a Job, values: &'a [Vec<u8>], number: u64) -> Self {
         let mut own_paths = TranslatedPaths::default();
         for path in job.inputs.iter().filter_map(InputSpec::path).chain(&job.outputs) {
-            own_paths.add_template(path, values, number, |path| path);
+            own_paths.add_template(path, values, number, &job.project_dir, |path| path);
         }
         Self { job, values, number, own_paths }
     }
@@ -172,25 +190,29 @@ impl<'a> TaskCommand<'a> {
         let mut edits = Vec::new();
         let mut start = 0;
         while start < text.bytes.len() {
-            let Some(word) = self.find_path(&text, start) else {
-                start += 1;
-                continue;
-            };
-            let follows_operator =
-                text.bytes[..start].trim_ascii_end().last().is_none_or(|byte| b";|&(".contains(byte));
-            let is_program = role == Role::Command && (follows_operator || text.bytes[start - 1] == b'\n');
-            edits.push((start, self.new_start(word, &text.bytes[start + word.len()..], is_program)));
-            start += word.len();
+            let word = self.find_path(&text, start).unwrap_or_default();
+            if !word.is_empty() {
+                let preceding_text = &text.bytes[..start];
+                let follows_operator = preceding_text.trim_ascii_end().last().is_none_or(|byte| b";|&(".contains(byte));
+                let is_program = role == Role::Command && (follows_operator || preceding_text.ends_with(b"\n"));
+                edits.extend(self.new_start(word, is_program).map(|edit| (start, edit)));
+            }
+            start += word.len().max(1);
         }
         // Paths stay relative if they can, so that a command that prints them gives the same result each time.
-        let marker = (!edits.is_empty() && self.changes_directory()).then_some(TASK_DIR_MARKER);
+        let needs_absolute_paths = !edits.is_empty() && self.leaves_task_dir();
         // From the end, so that the remaining offsets stay valid.
         for (start, (old_len, replacement)) in edits.into_iter().rev() {
             for (piece, offset) in text.origins[start..start + old_len].iter().rev() {
                 pieces[*piece].text.remove(*offset);
             }
+            // The agents of a batch from before format 6 may not know the placeholder.
+            let is_absolute =
+                (needs_absolute_paths || is_url_scheme(&text.bytes[..start])) && !self.job.project_dir.is_unknown();
             let (piece, offset) = text.origins[start];
-            pieces[piece].text.splice(offset..offset, marker.into_iter().chain(replacement));
+            pieces[piece]
+                .text
+                .splice(offset..offset, is_absolute.then_some(TASK_DIR_MARKER).into_iter().chain(replacement));
         }
         pieces
     }
@@ -198,21 +220,23 @@ impl<'a> TaskCommand<'a> {
     /// Returns the longest word at `start` that must be translated.
     fn find_path<'t>(&self, text: &'t PlainText, start: usize) -> Option<&'t [u8]> {
         let bytes = &text.bytes;
-        if !matches!(bytes[start], b'/' | b'.') || !starts_path(&bytes[..start]) {
+        let (preceding_text, rest) = bytes.split_at(start);
+        let is_in_url_scheme =
+            rest.starts_with(b"//") && (preceding_text.ends_with(b":") || is_url_scheme(preceding_text));
+        if !matches!(rest[0], b'/' | b'.' | b'~') || !starts_path(preceding_text) || is_in_url_scheme {
             return None;
         }
         let ends_word = |end: &usize| bytes.get(*end).is_none_or(|byte| DELIMITERS.contains(byte));
-        if contains_slash_dot_slash(&bytes[start..(start + 1..).find(ends_word)?]) {
-            return None;
-        }
         let ends = (start + 1..=bytes.len()).filter(|end| ends_word(end) || text.placeholder_ends.contains(end));
         let mut longest = None;
         for end in ends.take(MAX_WORD_ENDS) {
-            let path = normalize(&bytes[start..end]);
+            let word = &bytes[start..end];
+            let path = comparable(word, &self.job.project_dir);
             // On their own, `/` and `..` are more likely a division and the way back from a subdirectory.
-            let is_named = path.iter().any(|byte| !b"./".contains(byte)) || text.placeholder_ends.contains(&end);
-            if is_named && (self.own_paths.includes(&path) || self.job.translated_paths.includes(&path)) {
-                longest = Some(&bytes[start..end]);
+            let is_named = word.iter().any(|byte| !b"./".contains(byte)) || text.placeholder_ends.contains(&end);
+            let is_declared = self.own_paths.includes(&path) || self.job.translated_paths.includes(&path);
+            if is_named && is_declared && is_translatable(&normalize(word)) {
+                longest = Some(word);
                 if ends_word(&end) {
                     break;
                 }
@@ -221,42 +245,39 @@ impl<'a> TaskCommand<'a> {
         longest
     }
 
-    /// Returns how many bytes at the start of `word` to replace, and their replacement, which needs no quotes.
-    fn new_start(&self, word: &[u8], following_text: &[u8], is_program: bool) -> (usize, Vec<u8>) {
+    /// Returns how many bytes at the start of `word` to replace, and their replacement. The names that the word shares
+    /// with the task's path stay, so their quotes do too. Returns `None` if the replacement would need quotes.
+    fn new_start(&self, word: &[u8], is_program: bool) -> Option<(usize, Vec<u8>)> {
         let local_path = self.job.project_dir.local_path(word);
-        let names = local_path.split(|byte| *byte == b'/');
-        let kept_count = names.filter(|name| !matches!(*name, b"" | b"..")).count();
-        let mut old_len = word.len();
-        let mut names_from_end = word.rsplit(|byte| *byte == b'/');
-        for _ in 0..kept_count {
-            for name in names_from_end.by_ref() {
-                old_len -= name.len() + 1;
-                if !matches!(name, b"" | b".") {
-                    break;
-                }
+        let task_path = outside::to_task_path(&local_path);
+        let mut new_names: Vec<&[u8]> = task_path.split(|byte| *byte == b'/').filter(|name| !name.is_empty()).collect();
+        let mut old_start = word;
+        // The first name of the word is always replaced. That of an absolute path is empty.
+        while let Some(slash) = old_start.iter().rposition(|byte| *byte == b'/') {
+            let name = &old_start[slash + 1..];
+            if !matches!(name, b"" | b".") && new_names.pop_if(|new_name| *new_name == name).is_none() {
+                break;
             }
+            old_start = &old_start[..slash];
         }
-        if outside::is_outside(&local_path) {
-            let task_path = outside::to_task_path(&local_path);
-            let mirror_root = task_path.split(|byte| *byte == b'/').take(2).collect::<Vec<_>>().join(&b'/');
-            // A word without a name, such as `../`, keeps its slash.
-            return (old_len - usize::from(kept_count == 0 && word.ends_with(b"/")), mirror_root);
+        if !new_names.is_empty() {
+            let replacement = new_names.join(&b'/');
+            let needs_no_quotes = replacement.iter().all(|byte| byte.is_ascii_alphanumeric() || b"/._-".contains(byte));
+            return needs_no_quotes.then_some((old_start.len(), replacement));
         }
         // A path in the project loses the project's directory. Only a program or an option needs `./` in its place.
-        let old_len = old_len - usize::from(kept_count == 0 && word.ends_with(b"/"));
-        let rest = [&word[old_len..], &following_text[..following_text.len().min(2)]].concat();
-        let is_plain = matches!(rest[..], [b'/', first, ..] if first.is_ascii_alphanumeric() && !is_program);
-        if is_plain && old_len < word.len() { (old_len + 1, Vec::new()) } else { (old_len, b".".to_vec()) }
+        let is_plain =
+            matches!(word[old_start.len()..], [b'/', first, ..] if first.is_ascii_alphanumeric() && !is_program);
+        Some(if is_plain { (old_start.len() + 1, Vec::new()) } else { (old_start.len(), b".".to_vec()) })
     }
 
-    fn changes_directory(&self) -> bool {
-        let has_cd = |template: &Template| {
+    /// Returns `true` if the command may use a path from another directory than the task's own.
+    fn leaves_task_dir(&self) -> bool {
+        self.job.run.templates().iter().any(|template| {
             let text = template.expand_text(&[], 1);
             let mut words = text.split(|byte| DELIMITERS.contains(byte) || QUOTES.contains(byte));
-            words.any(|word| matches!(word, b"cd" | b"pushd"))
-        };
-        // The agents of a batch from before format 6 may not know the placeholder.
-        !self.job.project_dir.is_unknown() && self.job.run.templates().iter().any(has_cd)
+            words.any(|word| matches!(word, b"cd" | b"pushd" | b"ln" | b"-C" | b"--chdir"))
+        })
     }
 }
 
@@ -292,16 +313,31 @@ fn resolve_markers(marked: &CommandArg) -> CommandArg {
     arg
 }
 
-/// Returns `true` if a path can start after this text: at the start of a word, or after an option such as `-I`.
+/// Returns `true` if a path can start after this text: at the start of a word, after an option such as `-I`, or in a URL.
 fn starts_path(preceding_text: &[u8]) -> bool {
     let letter_count = preceding_text.iter().rev().take_while(|byte| byte.is_ascii_alphabetic()).count();
     let before_option =
         preceding_text[..preceding_text.len() - letter_count].strip_suffix(b"-").filter(|_| letter_count > 0);
     before_option.unwrap_or(preceding_text).last().is_none_or(|byte| DELIMITERS.contains(byte))
+        || is_url_scheme(preceding_text)
 }
 
-fn comparable(path: &[u8]) -> Vec<u8> {
-    normalize(&path.iter().copied().filter(|byte| !QUOTES.contains(byte)).collect::<Vec<_>>())
+/// Returns `true` if the text ends like `file://` or `sqlite:///`.
+fn is_url_scheme(text: &[u8]) -> bool {
+    text.ends_with(b"://") || text.ends_with(b":///")
+}
+
+fn is_translatable(path: &[u8]) -> bool {
+    outside::is_outside(path) || path.starts_with(b"~/")
+}
+
+/// Returns the form in which paths are compared. All spellings of a path outside the project have the same one. A path
+/// inside keeps its spelling, because a relative declaration says nothing about an absolute path in the command.
+fn comparable(path: &[u8], project: &ProjectDir) -> Vec<u8> {
+    let local_path = project.local_path(path);
+    let mut path = if outside::is_outside(&local_path) { local_path } else { normalize(path) };
+    path.retain(|byte| !QUOTES.contains(byte));
+    path
 }
 
 /// Returns the text of a glob before its first wildcard.

@@ -19,6 +19,7 @@
 //! - [`dependency_graph`]: transitive dependency queries.
 //! - [`requests`]: detects resource requests that no host can satisfy.
 //! - [`outside_paths`]: tells each job about the paths outside the project that other jobs declare.
+//! - [`empty_cells`]: warns about globs that an empty cell makes wider.
 //! - [`temporary`]: finds the jobs that read temporary outputs.
 //! - [`symlinks`]: finds outputs that are read through symlinks. [`path_shape`]: compares paths with placeholders.
 //! - [`select`]: selects some jobs or tasks. [`last_run`]: the outputs that they get from the other jobs.
@@ -27,6 +28,7 @@ mod array;
 mod axis;
 mod dependencies;
 mod dependency_graph;
+mod empty_cells;
 mod job;
 mod joins;
 pub mod last_run;
@@ -284,7 +286,7 @@ pub fn parse(path: &Path, file_name: &str, text: &str, context: &BatchFileContex
     let anchor = Anchor { base_dir: &base_dir, home };
     let mut axis_loader = AxisLoader::new(anchor, &job_names, context.legacy_file.as_ref());
     let arrays = array::read_all(&jobs, services.len(), &mut axis_loader, &variables.names(), &mut errors);
-    let project_dir = ProjectDir::find(&base_dir);
+    let project_dir = ProjectDir::find(&base_dir, home);
     let scope = FileScope {
         job_names: &job_names,
         defaults: &defaults,
@@ -304,6 +306,7 @@ pub fn parse(path: &Path, file_name: &str, text: &str, context: &BatchFileContex
     let is_checkable = errors.count() == 0 && context.legacy_file.is_none();
     let mut warnings: Vec<String> = axis_loader.warnings.iter().map(|warning| format!("warning: {warning}")).collect();
     if is_checkable {
+        warnings.extend(entries.iter().flat_map(empty_cells::find_widened_globs));
         warnings.extend(symlinks::check(&entries, &base_dir, context.is_detached, &mut errors));
     }
     BatchFile { name, base_dir, entries, warnings, file_name: file_name.to_owned(), text: text.to_owned() }

@@ -6,10 +6,41 @@ use titan_proto::files::{outside, parent_dirs};
 
 use super::JobEntry;
 use super::output_index::MAX_CHECKED_TASKS;
-use super::path_shape::{input_templates, known_part, text_with_unknowns};
+use super::path_shape::{PathShape, input_templates, known_part, text_with_unknowns};
 use crate::batch::row_paths::NamedDirectories;
 use crate::batch::translate::TranslatedPaths;
-use crate::batch::{Job, JobValues};
+use crate::batch::{InputSpec, Job, JobValues, PathTemplate};
+
+/// Makes all jobs spell the same file alike, if some reach it with `..` and others by its absolute path.
+pub(super) fn unify_spellings(entries: &mut [JobEntry]) {
+    let parent_count = entries.iter().filter(|entry| entry.is_valid).map(count_reached_parents).max().unwrap_or(0);
+    for JobEntry { job, .. } in entries.iter_mut().filter(|entry| parent_count > 0 && entry.job.has_files()) {
+        let mut project = job.project_dir.clone();
+        project.parent_count = parent_count;
+        job.set_project_dir(project);
+    }
+}
+
+/// Returns the highest number of `..` components that a path of the job starts with.
+fn count_reached_parents(entry: &JobEntry) -> usize {
+    let job = &entry.job;
+    let count = |path: &[u8]| {
+        job.project_dir.local_path(path).split(|byte| *byte == b'/').take_while(|name| *name == b"..").count()
+    };
+    let mut highest = job.shared_inputs.iter().map(|input| count(&input.local_path)).max().unwrap_or(0);
+    for path in job.inputs.iter().filter_map(InputSpec::source).chain(&job.outputs) {
+        for (values, number) in rows_with_distinct_starts(entry, path) {
+            highest = highest.max(count(&path.expand_text(&values, number)));
+        }
+    }
+    highest
+}
+
+/// Returns the first row of a job, or all rows if the path starts with a value.
+fn rows_with_distinct_starts(entry: &JobEntry, path: &PathTemplate) -> impl Iterator<Item = (Vec<Vec<u8>>, u64)> {
+    let row_count = if PathShape::new(&text_with_unknowns(path)).has_known_start() { 1 } else { MAX_CHECKED_TASKS };
+    (0..entry.array().count().min(row_count) as u32).map(|index| entry.task_values_and_number(index))
+}
 
 /// `entries` must be in topological order.
 pub(super) fn share(entries: &mut [JobEntry]) {
@@ -59,10 +90,8 @@ fn output_paths(entry: &JobEntry) -> TranslatedPaths {
     let mut paths = TranslatedPaths::default();
     for output in entry.job.outputs.iter().filter(|_| entry.is_valid) {
         let fixed_len = known_part(&text_with_unknowns(output)).len();
-        let row_count = if fixed_len > 0 { 1 } else { MAX_CHECKED_TASKS };
-        for index in 0..entry.array().count().min(row_count) as u32 {
-            let (values, number) = entry.task_values_and_number(index);
-            paths.add_template(output, &values, number, |path| {
+        for (values, number) in rows_with_distinct_starts(entry, output) {
+            paths.add_template(output, &values, number, &entry.job.project_dir, |path| {
                 if !output.has_placeholders() {
                     path
                 } else if fixed_len > 0 {

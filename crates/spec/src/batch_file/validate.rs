@@ -55,6 +55,7 @@ pub(super) fn validate_and_sort(
             }
         }
     }
+    outside_paths::unify_spellings(&mut entries);
     make_inputs_from_optional_rows_optional(&mut entries);
     let output_index = OutputIndex::build(&entries, order.as_deref(), errors);
     for job_index in (0..entries.len()).filter(|_| is_new_batch) {

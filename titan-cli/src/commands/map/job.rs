@@ -96,7 +96,7 @@ pub(crate) fn build(
     };
     let builder = JobBuilder {
         job,
-        project_dir: ProjectDir::find(Path::new(".")),
+        project_dir: ProjectDir::find(Path::new("."), std::env::home_dir().as_deref()),
         workdir: process.workdir.as_ref().map(parse_workdir),
         sync: files.sync.then_some(true),
         exclude: (!files.exclude.is_empty()).then(|| exclude_patterns.collect()).transpose()?,
@@ -340,7 +340,8 @@ mod tests {
             venv = true\ngpus = 0.5\ncheckpoint = 'state'\ncheckpoint_interval = '5s'\ncpus = 2\nmemory = '1G'
             resources = { license = 1 }\nwhere = '!slow'\ntimeout = '1h'\nidempotent = true\nenv = { A = 1 }
             setup = 'true'\ninterpreter = 'bash'\nworkdir = '...'\ninputs = ['in*']\noutputs = ['out-{#}']";
-        let file = batch_file::parse(Path::new("b.toml"), "b.toml", toml, &Default::default()).unwrap();
+        let context = batch_file::BatchFileContext { home: std::env::home_dir(), ..Default::default() };
+        let file = batch_file::parse(Path::new("b.toml"), "b.toml", toml, &context).unwrap();
         assert_eq!(job_from_flags(flags).unwrap(), file.entries[0].job);
     }
 

@@ -108,7 +108,7 @@ impl StagingContext {
         }
         own.digests = Vec::new();
         own.move_implied_directories_to_entries(shared.as_ref().map(|(_, listing)| &**listing));
-        self.add_auxiliary_entries(&mut own, is_local && sources.needs_listing(), sources.checkpoint_archive)?;
+        self.add_auxiliary_entries(task, &mut own, is_local && sources.needs_listing(), sources.checkpoint_archive)?;
         // This reserved entry asks the agent to send the task's cache directories back with its outputs.
         own.entries.extend(must_send_back_caches.then(|| FileEntry::directory(CACHE_REQUEST_PATH.to_vec())));
         let own = (!own.entries.is_empty()).then(|| (FileSetId::Attempt(attempt), Arc::new(own)));
@@ -131,8 +131,13 @@ impl StagingContext {
         view.allows_absent_files = matches!(purpose, Purpose::Plan);
         let shared = sources.has_shared_inputs.then(|| self.list_shared_inputs(task.job, is_local)).transpose()?;
         let shared_listing = shared.as_ref().map(|(_, listing)| &**listing);
+        if let Some(listing) = shared_listing {
+            view.remove_omitted_from(listing);
+        }
+        let stdin_paths = files.chunk.iter().map(|chunk| &*chunk.path).chain(files.stdin_in_project.as_deref());
+        self.omitted_outputs.require(task, view.required_project_paths().chain(stdin_paths))?;
         let (mut own, mut caveats) =
-            if view.is_empty() { Default::default() } else { self.list_inputs(&view, is_local, attempt_count)? };
+            if view.is_empty() { Default::default() } else { self.list_inputs(task, &view, is_local, attempt_count)? };
         if let Some(chunk) = &files.chunk {
             self.add_chunk(task, chunk, purpose, &mut own)?;
         }
@@ -208,6 +213,7 @@ impl StagingContext {
     /// agent finds input files that have since been replaced. The other is the task's checkpoint archive.
     fn add_auxiliary_entries(
         &self,
+        task: TaskId,
         task_listing: &mut InputListing,
         is_local: bool,
         checkpoint_archive: Option<PathBuf>,
@@ -223,7 +229,7 @@ impl StagingContext {
             let destination = Some(CHECKPOINT_ARCHIVE_PATH.to_vec());
             let input_view =
                 InputView::from_inputs(vec![DeclaredInput { local_path, destination, ..DeclaredInput::default() }]);
-            task_listing.extend_entries(self.list_inputs(&input_view, is_local, /* attempt_count */ 1)?.0);
+            task_listing.extend_entries(self.list_inputs(task, &input_view, is_local, /* attempt_count */ 1)?.0);
         }
         Ok(())
     }
@@ -249,6 +255,7 @@ impl StagingContext {
     /// Lists and hashes the files of `input_view`, in up to `MAX_READ_PASSES` passes.
     fn list_inputs(
         &self,
+        task: TaskId,
         input_view: &InputView,
         is_local: bool,
         attempt_count: u32,
@@ -259,7 +266,7 @@ impl StagingContext {
             // A missing file is an error if it was declared explicitly. A discovered file may just have been
             // renamed since the previous pass, so retries list only the files that exist in two successive scans.
             // `attempt_count` and `pass` both start at 1, so subtracting 2 gives the number of retries.
-            let scan = match (attempt_count + pass).saturating_sub(2) {
+            let mut scan = match (attempt_count + pass).saturating_sub(2) {
                 0 => listing::scan(&self.project_root, &inputs)?,
                 retry_count => listing::scan_without_transient_files(
                     &self.project_root,
@@ -267,6 +274,9 @@ impl StagingContext {
                     SETTLE_DELAY * retry_count.min(MAX_SETTLE_FACTOR),
                 )?,
             };
+            if let Some(is_hidden) = self.omitted_outputs.hidden_from(task) {
+                scan.files.retain(|file| !is_hidden(&file.local_path));
+            }
             let caveats = RefCell::new(Vec::from_iter(
                 scan.contested_paths.into_iter().map(|path| (OutputCaveat::ContestedInput, path)),
             ));

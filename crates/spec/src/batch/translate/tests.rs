@@ -3,7 +3,6 @@ use titan_config::templates::parser::TemplateParser;
 
 use super::*;
 use crate::batch::packing::PackMode;
-use crate::project_dir::ProjectDir;
 
 fn parse(text: &str) -> Template {
     let parser = TemplateParser {
@@ -52,6 +51,11 @@ fn arguments_name_the_copies_of_declared_files_only() {
         ("{}", "/home/my project/in/a", "{} {} {//} {.}", "./in/a in/a in in/a"),
         ("{}", "/home/my project/-a", "t {} {//}", "t ./-a ."),
         ("{}", "/home/my project/../a", "t {}", "t @/parent-1/a"),
+        ("{}", "/d/.", "t {}/a", "t @/root/d/./a"),
+        ("{}", "/d/a", "t file://{} x:///{} http://h/d/a", "t file://$/@/root/d/a x:///$/@/root/d/a http://h/d/a"),
+        ("{}", "/d/a", "ln -s {} b", "ln -s $/@/root/d/a b"),
+        ("{}", "~/d/a", "t {} ~/d/a /home/d/a ~/b", "t @/root/home/d/a @/root/home/d/a @/root/home/d/a ~/b"),
+        ("{}", "../my project/a", "t {}", "t a"),
         ("{}", "/d/./a", "t {} {//}", "t /d/./a /d/."),
         ("a", "/home/my project/a", "t {}", "t /home/my project/a"),
     ] {
