@@ -19,7 +19,7 @@ pub const SETUP_DIR_ENV: &str = "TITAN_SETUP_DIR";
 pub const VENV_DIR_ENV: &str = "TITAN_VENV";
 /// Environment variable with the path of the task's copy of the project. Set for jobs with a Python environment.
 pub const PROJECT_DIR_ENV: &str = "TITAN_PROJECT_DIR";
-/// Environment variable that tells an agent where to create task directories. It may start with `~/`.
+/// Environment variable that sets where an agent creates task directories. It may start with `~/`.
 pub const SCRATCH_DIR_ENV: &str = "TITAN_SCRATCH";
 /// Environment variable that lists the GPUs available to tasks on a host.
 pub const GPU_LIST_ENV: &str = "TITAN_GPUS";

@@ -118,6 +118,17 @@ fn jobs_may_spell_one_outside_file_differently() {
 }
 
 #[test]
+fn new_row_with_another_spelling_does_not_rerun_other_tasks() {
+    let env = project_beside_data(&[
+        "name = 'a' | array = { f = { lines = 'list' } } | inputs = ['{f}'] | shell = 'cat {f}'",
+    ]);
+    sh(&env, "echo $PWD/data/a.bam > p/list");
+    assert_eq!(printed(&env, "--reuse"), "a.bam");
+    sh(&env, "echo ../data/b.bam >> p/list");
+    assert_eq!(printed(&env, "--reuse"), "b.bam");
+}
+
+#[test]
 fn resume_does_not_take_outside_outputs_for_edits() {
     let writer = "name = 'w' | shared_inputs = ['{data}'] | shell = 'echo new > {data}/ref' | outputs = ['{data}/ref']";
     let env = project_beside_data(&[writer, "name = 'f' | after = ['w'] | shell = 'false'"]);

@@ -92,7 +92,7 @@ impl TranslatedPaths {
 }
 
 impl Job {
-    /// Tells the job where the project is, which decides how its shared inputs are spelled.
+    /// Sets the location of the project, which determines how its shared inputs are spelled.
     pub(crate) fn set_project_dir(&mut self, project: ProjectDir) {
         for input in self.shared_inputs.iter_mut().filter(|input| input.prefix_len == 0) {
             self.translated_paths.add(&input.local_path, input.is_glob, &project);
@@ -332,7 +332,7 @@ fn is_translatable(path: &[u8]) -> bool {
 }
 
 /// Returns the form in which paths are compared. All spellings of a path outside the project have the same one. A path
-/// inside keeps its spelling, because a relative declaration says nothing about an absolute path in the command.
+/// inside keeps its spelling, because a relative declaration does not cover an absolute path in the command.
 fn comparable(path: &[u8], project: &ProjectDir) -> Vec<u8> {
     let local_path = project.local_path(path);
     let mut path = if outside::is_outside(&local_path) { local_path } else { normalize(path) };

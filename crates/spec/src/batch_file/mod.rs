@@ -18,7 +18,7 @@
 //! - [`output_index`]: checks the files of each job against the outputs of the others.
 //! - [`dependency_graph`]: transitive dependency queries.
 //! - [`requests`]: detects resource requests that no host can satisfy.
-//! - [`outside_paths`]: tells each job about the paths outside the project that other jobs declare.
+//! - [`outside_paths`]: gives each job the paths outside the project that other jobs declare.
 //! - [`empty_cells`]: warns about globs that an empty cell makes wider.
 //! - [`temporary`]: finds the jobs that read temporary outputs.
 //! - [`symlinks`]: finds outputs that are read through symlinks. [`path_shape`]: compares paths with placeholders.

@@ -1,4 +1,4 @@
-//! Tells each job about the paths outside the project that the other jobs declare.
+//! Gives each job the paths outside the project that the other jobs declare.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,13 +12,27 @@ use crate::batch::translate::TranslatedPaths;
 use crate::batch::{InputSpec, Job, JobValues, PathTemplate};
 
 /// Makes all jobs spell the same file alike, if some reach it with `..` and others by its absolute path.
+///
+/// This changes commands, so one new row can rerun other tasks. It is therefore done only where inputs must be matched
+/// with outputs.
 pub(super) fn unify_spellings(entries: &mut [JobEntry]) {
+    if !entries.iter().any(|entry| entry.is_valid && has_outside_output(entry)) {
+        return;
+    }
     let parent_count = entries.iter().filter(|entry| entry.is_valid).map(count_reached_parents).max().unwrap_or(0);
     for JobEntry { job, .. } in entries.iter_mut().filter(|entry| parent_count > 0 && entry.job.has_files()) {
         let mut project = job.project_dir.clone();
         project.parent_count = parent_count;
         job.set_project_dir(project);
     }
+}
+
+fn has_outside_output(entry: &JobEntry) -> bool {
+    entry.job.outputs.iter().any(|path| {
+        let mut texts =
+            rows_with_distinct_starts(entry, path).map(|(values, number)| path.expand_text(&values, number));
+        texts.any(|text| outside::is_outside(&entry.job.project_dir.local_path(&text)))
+    })
 }
 
 /// Returns the highest number of `..` components that a path of the job starts with.
