@@ -3,7 +3,7 @@
 
 use std::os::unix::fs::PermissionsExt;
 
-use super::{EXIT_USAGE_ERROR, run_map, run_titan, start_cluster};
+use super::{ClusterFileBuilder, EXIT_USAGE_ERROR, NO_FAULTS, run_map, run_titan, start_cluster};
 use titan_tests::test_cluster::CLEANUP_TIMEOUT;
 
 const HOSTS: [&str; 3] = ["alpha", "beta", "gamma"];
@@ -80,11 +80,18 @@ fn undeclared_input_is_reported_before_tasks_start() {
 fn full_disk_reassigns_tasks_or_fails_without_other_hosts() {
     let Some(cluster) = start_cluster(2) else { return };
     cluster.write("large", &"x".repeat(8 << 20));
-    // The 8 MiB input does not fit in alpha's 1 MiB `/tmp`, so all tasks must run on beta.
+    // The 8 MiB input does not fit in alpha's 1 MiB `/tmp`, so it uses another directory unless `scratch` is set.
     cluster.testbed.host("alpha").exec("mount -t tmpfs -o size=1m none /tmp");
     let args = ["-n0", "-j1", "-i", "large", "-s", "echo $TITAN_HOST", ":::", "1", "2", "3", "4"];
-    assert_eq!(run_map(&cluster, &["alpha", "beta"], &args).assert_exit_code(0).stdout_text(), "beta\n".repeat(4));
-    // With alpha as the only host, the task fails.
-    let args = ["-n0", "-i", "large", "true", ":::", "1"];
-    run_map(&cluster, &["alpha"], &args).assert_exit_code(1).assert_stderr_contains("No space left on device");
+    assert_eq!(run_map(&cluster, &["alpha"], &args).assert_exit_code(0).stdout_text(), "alpha\n".repeat(4));
+    let alpha = || ClusterFileBuilder::new().host_with_setting("alpha", NO_FAULTS, "scratch = '/tmp'");
+    let run_on = |hosts: ClusterFileBuilder| {
+        let path = cluster.write_cluster_file(&hosts);
+        run_titan(&cluster, &[&["map", "--cluster", path.to_str().unwrap()], &args[..]].concat())
+    };
+    assert_eq!(run_on(alpha().host("beta", NO_FAULTS)).assert_exit_code(0).stdout_text(), "beta\n".repeat(4));
+    run_on(alpha())
+        .assert_exit_code(1)
+        .assert_stderr_contains("No space left on device")
+        .assert_stderr_contains("scratch");
 }
