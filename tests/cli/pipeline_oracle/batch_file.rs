@@ -2,7 +2,8 @@
 //!
 //! A task's label, such as `align-ant-p`, consists of its job and key columns, so it survives a reordering of the rows.
 //! Each task logs its label, and writes the distinct lines of everything that it reads to `out/JOB/LABEL`. If its row has
-//! a file in the column `mates`, it also copies that to the optional output `out/JOB/LABEL.mates`.
+//! a file in the column `mates`, it also copies that to `out/JOB/LABEL.mates`, an optional output that some jobs
+//! declare with a glob.
 
 use std::path::Path;
 
@@ -109,7 +110,8 @@ fn outputs(job: &Job) -> Vec<String> {
         paths.push(if is_directory { "out/parts".to_owned() } else { format!("out/parts/{label}.*") });
         paths.extend([format!("out/{label}.txt"), format!("out/{label}.csv")]);
     }
-    let mates = job.rows.is_sheet().then(|| optional(&format!("{}.mates", main_output(job))));
+    let suffix = if job.script.is_some() { "m*" } else { "mates" };
+    let mates = job.rows.is_sheet().then(|| optional(&format!("{}.{suffix}", main_output(job))));
     paths.iter().map(|path| format!("'{path}'")).chain(mates).collect()
 }
 

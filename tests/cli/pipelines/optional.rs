@@ -41,8 +41,12 @@ fn omitted_output_of_an_earlier_run_is_not_passed_on() {
         "name = 'synced' | after = ['search'] | sync = true",
     ]
     .map(|keys| format!("{keys} | shell = 'echo $(cat out/*)'"));
-    let jobs: Vec<&str> = [SEARCH].into_iter().chain(readers.iter().map(String::as_str)).collect();
-    for mode in ALL_MODES {
+    for (output, mode) in
+        ["out/{s}", "out/{s}*", "out/*"].into_iter().flat_map(|path| ALL_MODES.map(|mode| (path, mode)))
+    {
+        let search =
+            SEARCH.replace("'out/{s}'", &format!("'{output}'")).replace("shell = '", "shell = 'mkdir -p out; ");
+        let jobs: Vec<&str> = [&search].into_iter().chain(&readers).map(String::as_str).collect();
         let env = with_host(project(HITS, &jobs));
         assert_eq!(printed(&env, mode), ["a b"; 6].join(","));
         let output = run(&env, &format!("{mode} --reuse --set hits=a"));
@@ -61,11 +65,66 @@ fn omitted_output_of_an_earlier_run_is_not_passed_on() {
 
 #[test]
 fn old_copy_in_the_task_directory_does_not_count_as_an_optional_output() {
+    let reader = "name = 'read' | inputs = [{ job = 'search' }, 'out'] | shell = 'echo $(cat out/*) $(ls out)'";
     for access in ["sync = true", "inputs = ['out']"] {
-        let reader = "name = 'read' | inputs = [{ job = 'search' }, 'out'] | shell = 'echo $(cat out/*)'";
-        let env = project(HITS, &[&format!("{SEARCH} | {access}"), reader]);
-        sh(&env, "mkdir out; echo old > out/b");
-        assert_eq!(printed(&env, "--set hits=a"), "a", "{access}");
+        for (output, old_file) in [("out/{s}", "out/b"), ("out/{s}*", "out/b"), ("out/{s}", "out/b/file")] {
+            let search = SEARCH.replace("'out/{s}'", &format!("'{output}'"));
+            let env = project(HITS, &[&format!("{search} | {access}"), reader]);
+            env.write(old_file, "old\n");
+            assert_eq!(printed(&env, "--set hits=a"), "a a", "{access}, {output}, {old_file}");
+        }
+    }
+}
+
+#[test]
+fn optional_glob_hides_the_matches_that_only_an_earlier_run_wrote() {
+    let writer = "name = 'w' | outputs = [{ path = 'out/*.txt', optional = true }] \
+        | shell = 'for s in $(echo {hits}); do echo $s > out/$s.txt; done'";
+    let reader = "name = 'r' | after = ['w'] | inputs = ['out'] | shell = 'echo $(ls out)'";
+    for mode in ALL_MODES {
+        let env = with_host(project("[vars]\nhits = 'a'", &[writer, reader]));
+        env.write("out/notes.md", "");
+        assert_eq!(printed(&env, mode), "a.txt notes.md");
+        assert_eq!(printed(&env, &format!("{mode} --reuse --set hits=b")), "b.txt notes.md", "{mode}");
+        // The reused result also hides a file that appeared after its task ran.
+        env.write("out/c.txt", "");
+        assert_eq!(printed(&env, &format!("{mode} --reuse --set hits=b --force r")), "b.txt notes.md", "{mode}");
+    }
+}
+
+#[test]
+fn task_that_runs_under_only_hides_what_it_wrote_last_time() {
+    let search = SEARCH.replace("'out/{s}'", "'out/{s}*'");
+    let env =
+        project(HITS, &[&search, "name = 'r' | after = ['search'] | inputs = ['out'] | shell = 'echo $(ls out)'"]);
+    assert_eq!(printed(&env, ""), "a b");
+    assert_eq!(printed(&env, "--set hits=- --only search:2 --only r"), "a");
+}
+
+#[test]
+fn optional_glob_passes_on_older_files_if_they_accumulate_or_are_updated_in_place() {
+    let search = SEARCH.replace("'out/{s}'", "'out/*'");
+    let reader = "name = 'r' | after = ['search'] | inputs = ['out'] | shell = 'echo $(ls out)'";
+    for (writer_key, reader_key) in [
+        ("accumulate = true", "retries = 0"),
+        ("retries = 0", "accumulate = true"),
+        ("inputs = ['out/*']", "retries = 0"),
+        ("inputs = ['out/*'] | sync = true", "retries = 0"),
+    ] {
+        let env = project(HITS, &[&format!("{search} | {writer_key}"), &format!("{reader} | {reader_key}")]);
+        env.write("out/old", "");
+        assert_eq!(printed(&env, "--set hits=a"), "a old", "{writer_key}, {reader_key}");
+        assert_eq!(printed(&env, "--set hits=a --only r"), "a old", "{writer_key}, {reader_key}");
+    }
+}
+
+#[test]
+fn omitted_output_is_hidden_if_it_is_a_symlink_or_a_symlink_leads_to_it() {
+    for access in ["inputs = ['out/*', 'link*']", "shared_inputs = ['out/*', 'link*']"] {
+        let reader = format!("name = 'r' | after = ['search'] | {access} | shell = 'echo has $(cat out/* link*)'");
+        let env = project(HITS, &[SEARCH, &reader]);
+        sh(&env, "mkdir out; echo old | tee out/a > source; ln -s ../source out/b; ln -s out/a link");
+        assert_eq!(printed(&env, "--set hits=-"), "has", "{access}");
     }
 }
 

@@ -77,6 +77,16 @@ fn pipeline_reads_and_writes_outside_the_project() {
 }
 
 #[test]
+fn probe_names_the_same_copy_as_its_service() {
+    let env = project_beside_data(&["name = 'use' | after = ['db'] | shell = 'echo used'"]);
+    let service = "[[service]]\nname = 'db'\noutputs = ['{results}/db']\nready = { shell = 'test -s {results}/db' }\n\
+        shell = 'echo rows > {results}/db; exec sleep 1000'\n";
+    env.write("b.toml", env.read_text("b.toml") + service);
+    assert_eq!(printed(&env, ON_HOST), "used");
+    assert_eq!(env.read_text("results/db"), "rows\n");
+}
+
+#[test]
 fn absolute_path_inside_the_project_is_the_relative_one() {
     let jobs = [
         "name = 'a' | array = { f = { lines = 'list' } } | inputs = ['{f}'] | shell = 'echo {f}; cp {f} {project}/mid' | outputs = ['{project}/mid'] | temporary = true",

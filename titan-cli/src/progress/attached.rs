@@ -7,8 +7,8 @@ use titan_store::host_status::HostStatus;
 use titan_store::progress::{BatchProgress, WorkerProgress};
 
 use super::bars::BarRenderer;
-use super::format_total;
 use super::renderer::{ProgressSnapshot, RendererHandle};
+use super::status_line::format_total;
 
 /// The progress bars of a batch that another process runs.
 pub(crate) struct AttachedProgress {

@@ -247,7 +247,7 @@ mod tests {
     use titan_manager::TaskCounts;
 
     use super::*;
-    use crate::progress::format_status_line;
+    use crate::progress::status_line::format_status_line;
     use titan_engine::tally::BatchTally;
 
     const TERMINAL_COLUMNS: u16 = 70;

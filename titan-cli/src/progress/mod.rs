@@ -3,6 +3,7 @@
 //! This module selects a renderer and formats notifications as messages.
 //!
 //! - [`renderer`] defines the renderer trait and its thread. [`bars`] and [`plain`] implement the trait.
+//! - [`status_line`] summarizes the progress for them.
 //! - [`bar_terminal`] keeps the bars intact when the terminal echoes a key.
 //! - [`events`] formats notifications as JSON, and [`manager_reports`] formats the manager's reports as text.
 //! - [`preview`] and [`graphics`] draw a live preview of a kernel's image.
@@ -23,6 +24,7 @@ mod plain;
 mod preview;
 pub(crate) mod prompts;
 mod renderer;
+mod status_line;
 pub(crate) mod summary;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -33,14 +35,12 @@ use titan_config::text::{printable, printable_lines, truncate_chars};
 use titan_config::units::{human_duration, human_size};
 use titan_engine::driver::notification::Notification;
 use titan_engine::driver::{BatchObserver, ManagerView};
-use titan_engine::tally::BatchTally;
 use titan_engine::tally::progress::{describe_gpu_wait, describe_idle_hosts};
 use titan_lifecycle::BatchMonitor;
-use titan_manager::{HostId, ManagerReport, TaskCounts, TaskLifecycle, TaskOutcome};
+use titan_manager::{HostId, ManagerReport, TaskLifecycle, TaskOutcome};
 use titan_proto::id::{JobId, TaskId};
 use titan_spec::batch::{Batch, BatchKind, ProgressMode};
 use titan_store::hints::format_explanation;
-use titan_store::host_status::HostStatus;
 use titan_store::transfer_progress::{TransferProgress, describe_transfers};
 
 use crate::background;
@@ -433,7 +433,7 @@ impl BatchObserver for ProgressDisplay {
             let format_reason = |reason| format!("; {}", printable(&format_explanation(batch_dir, reason)));
             let wait_reasons = wait_reasons.iter().take(MAX_WAIT_REASONS).map(format_reason);
             let transfers = describe_transfers(tally.transfers.upload(now), tally.transfers.download(now));
-            let mut status_line = format_status_line(tally, &counts);
+            let mut status_line = status_line::format_status_line(tally, &counts);
             status_line.extend(transfers.iter().map(|transfer| format!("; {transfer}")).chain(wait_reasons));
             ProgressSnapshot { status_line, counts, hosts: tally.hosts.clone() }
         });
@@ -457,45 +457,3 @@ pub(crate) fn print_startup_message(batch: &Batch, message: &str) {
 struct MessageOnlyRenderer;
 
 impl Renderer for MessageOnlyRenderer {}
-
-/// Formats the total number of tasks, or `?` if more tasks may be added.
-fn format_total(counts: &TaskCounts) -> String {
-    if counts.is_growing { "?".to_owned() } else { counts.total.to_string() }
-}
-
-/// Summarizes the progress of a batch, as in `12/64, 3.1/s, about 20 s left`.
-fn format_status_line(tally: &BatchTally, counts: &TaskCounts) -> String {
-    if tally.is_stopping {
-        return format!("{} of {} done, stopping", counts.completed, format_total(counts));
-    }
-    let finished_count = counts.completed + counts.failed + counts.cancelled;
-    let waiting_count = counts.total - finished_count - counts.running;
-    let mut text = format!("{finished_count}/{}", format_total(counts));
-    if let Some(first_started_at) = tally.first_task_started_at
-        && tally.completed_count > 0
-    {
-        let rate = tally.completed_count as f64 / first_started_at.elapsed().as_secs_f64().max(0.001);
-        text.push_str(&format!(", {rate:.1}/s"));
-    }
-    if counts.failed > 0 {
-        text.push_str(&format!(", {} failed", counts.failed));
-    }
-    if finished_count < counts.total && !tally.hosts.iter().any(|host| host.state == HostStatus::Healthy) {
-        let is_installing = tally.transfers.is_uploading_executables();
-        text.push_str(if is_installing { ", installing the agent" } else { ", no host available" });
-        return text;
-    }
-    if counts.is_growing {
-        return text;
-    }
-    match tally.estimate_remaining_time(waiting_count) {
-        Some(remaining_time) => text.push_str(&format!(", about {} left", human_duration(remaining_time))),
-        None if waiting_count == 0 && counts.running == 1 => text.push_str(", last task running"),
-        None if waiting_count == 0 && counts.running > 0 => {
-            text.push_str(&format!(", last {} tasks running", counts.running));
-        }
-        None if finished_count == counts.total => text.push_str(", writing output"),
-        None => {}
-    }
-    text
-}

@@ -237,9 +237,6 @@ pub fn task_files(job: &Job, values: &[Vec<u8>], number: u64, runs_in_scratch: b
             _ => files.inputs.extend(input.expand(values, number, &job.project_dir)?),
         }
     }
-    if job.has_shared_inputs() {
-        files.omitted_paths.extend(job.omitted_paths.iter().cloned());
-    }
     if let StdinSpec::File(stdin) = &job.stdin {
         if runs_in_scratch {
             files.inputs.extend(job.stdin_input(values, number)?);

@@ -171,10 +171,7 @@ fn prepare_command_job(batch: &Batch, job: &Job, scheduler: &Scheduler, batch_di
         memory_bytes: job.request.memory_bytes,
         resources: job.request.resources.iter().map(|(name, count)| (name.clone(), *count)).collect(),
         captures_output: !job.discards_output,
-        service: job
-            .service
-            .as_ref()
-            .map(|service| Box::new(service.to_agent_config(job.interpreter.as_ref(), !batch.cluster.is_local()))),
+        service: job.service.as_ref().map(|service| Box::new(service.to_agent_config(job, !batch.cluster.is_local()))),
         required_services: required_service_names(batch, job),
     };
     let default_retries = 0;

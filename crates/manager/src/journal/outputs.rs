@@ -35,8 +35,7 @@ pub enum CommittedContent {
     Deleted,
     /// Like [`Self::UnchangedInput`], for a directory.
     UnchangedDirectory,
-    /// An optional output that the task has left out. Dependent tasks do not receive an older local file in its place.
-    /// A version written by another task takes precedence.
+    /// An optional output, whose path is a glob. Dependent tasks receive only those matches that a task has written.
     Omitted,
 }
 

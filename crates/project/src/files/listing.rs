@@ -94,10 +94,9 @@ impl InputFile {
             // Outside the project, only the symlink's own directory is likely to be sent with it.
             let name = task_path.rsplit(|byte| *byte == b'/').next().unwrap_or_default();
             let link_path = if outside::is_mirrored(&task_path) { name } else { &task_path };
-            let local_root = local_path
-                .ancestors()
-                .nth(parent_dirs(link_path).count() + 1)
-                .filter(|_| local_path.ends_with(OsStr::from_bytes(link_path)));
+            let is_renamed = !local_path.ends_with(OsStr::from_bytes(link_path));
+            let local_root =
+                if is_renamed { None } else { local_path.ancestors().nth(parent_dirs(link_path).count() + 1) };
             // Rewrite a target inside `local_root` relative to the symlink: for `/data/in/link`, the target
             // `/data/in/a.csv` becomes `a.csv`. Keep any other target that stays inside the task directory, and make
             // the remaining ones absolute.
@@ -164,7 +163,7 @@ const RESCAN_DELAY: Duration = Duration::from_millis(5);
 ///
 /// Fails if an input is missing or cannot be uploaded, or if two named inputs have the same task path.
 pub fn list(root: &Path, inputs: &[DeclaredInput]) -> Result<Vec<InputFile>, InputError> {
-    scan(root, inputs).map(|scan| scan.files)
+    scan(root, inputs, &|_| false).map(|scan| scan.files)
 }
 
 /// The result of listing inputs.
@@ -174,9 +173,12 @@ pub struct InputScan {
     pub contested_paths: Vec<Vec<u8>>,
 }
 
-/// Like [`list`], with the contested paths.
-pub fn scan(root: &Path, inputs: &[DeclaredInput]) -> Result<InputScan, InputError> {
-    retry_scan(|| scan_once(root, inputs, ExternalSymlinkPolicy::Reject))
+/// Selects the local paths that a scan skips.
+type PathFilter<'a> = &'a dyn Fn(&Path) -> bool;
+
+/// Like [`list`], with the contested paths, and without the hidden ones.
+pub fn scan(root: &Path, inputs: &[DeclaredInput], is_hidden: PathFilter<'_>) -> Result<InputScan, InputError> {
+    retry_scan(|| scan_once(root, inputs, is_hidden, ExternalSymlinkPolicy::Reject))
 }
 
 /// Like [`list`], but accepts external symlinks. Used for the inputs that all tasks of a job share.
@@ -184,7 +186,7 @@ pub(crate) fn list_allowing_external_symlinks(
     root: &Path,
     inputs: &[DeclaredInput],
 ) -> Result<Vec<InputFile>, InputError> {
-    retry_scan(|| scan_once(root, inputs, ExternalSymlinkPolicy::Preserve)).map(|scan| scan.files)
+    retry_scan(|| scan_once(root, inputs, &|_| false, ExternalSymlinkPolicy::Preserve)).map(|scan| scan.files)
 }
 
 /// Like [`scan`], but returns only the files that are present in two scans `scan_interval` apart.
@@ -193,11 +195,13 @@ pub(crate) fn list_allowing_external_symlinks(
 pub fn scan_without_transient_files(
     root: &Path,
     inputs: &[DeclaredInput],
+    is_hidden: PathFilter<'_>,
     scan_interval: Duration,
 ) -> Result<InputScan, InputError> {
-    let initial_paths: BTreeSet<Vec<u8>> = list(root, inputs)?.into_iter().map(|file| file.task_path).collect();
+    let initial_paths: BTreeSet<Vec<u8>> =
+        scan(root, inputs, is_hidden)?.files.into_iter().map(|file| file.task_path).collect();
     thread::sleep(scan_interval);
-    let mut current = scan(root, inputs)?;
+    let mut current = scan(root, inputs, is_hidden)?;
     current.files.retain(|file| initial_paths.contains(&file.task_path));
     Ok(current)
 }
@@ -235,9 +239,11 @@ pub fn resolve_inputs(root: &Path, inputs: &[DeclaredInput]) -> Result<Vec<PathB
 fn scan_once(
     root: &Path,
     inputs: &[DeclaredInput],
+    is_hidden: PathFilter<'_>,
     symlink_policy: ExternalSymlinkPolicy,
 ) -> Result<InputScan, InputError> {
-    let mut walker = InputWalker { symlink_policy, files: BTreeMap::new(), contested_paths: BTreeSet::new() };
+    let mut walker =
+        InputWalker { is_hidden, symlink_policy, files: BTreeMap::new(), contested_paths: BTreeSet::new() };
     for input in inputs {
         for matched_path in find_matched_paths(root, input)? {
             let task_path = task_path_for_match(input, &matched_path);
@@ -318,14 +324,15 @@ fn find_matched_paths(root: &Path, input: &DeclaredInput) -> Result<Vec<Vec<u8>>
 }
 
 /// Collects the files of one scan.
-struct InputWalker {
+struct InputWalker<'a> {
+    is_hidden: PathFilter<'a>,
     symlink_policy: ExternalSymlinkPolicy,
     /// The files found so far, by task path, each with its matched path if it was declared directly.
     files: BTreeMap<Vec<u8>, (InputFile, Option<Vec<u8>>)>,
     contested_paths: BTreeSet<Vec<u8>>,
 }
 
-impl InputWalker {
+impl InputWalker<'_> {
     /// Adds `path` and, recursively, its contents.
     ///
     /// `was_discovered` is set if the path came from a directory listing or a glob, rather than being declared
@@ -337,6 +344,9 @@ impl InputWalker {
         task_path: Vec<u8>,
         was_discovered: bool,
     ) -> Result<(), InputError> {
+        if (self.is_hidden)(path) || (self.is_hidden)(path_from_bytes(matched_path)) {
+            return Ok(());
+        }
         let to_error = |error| to_input_error(matched_path, error, was_discovered);
         let metadata = fs::symlink_metadata(path).map_err(to_error)?;
         let Some(file) = InputFile::new(task_path, path.to_owned(), &metadata).map_err(to_error)? else {

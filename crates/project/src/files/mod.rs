@@ -17,7 +17,7 @@
 //! - [`output_tree`]: presents a job's outputs to the axes that fan out over them.
 //! - [`provenance`]: finds the files that a task reads although no predecessor produced them. `output_catalog`: finds
 //!   whether a file could be an output.
-//! - [`omitted`]: hides the old files at the paths of optional outputs that were left out.
+//! - [`omitted`]: hides old files that would pass for the optional outputs that were left out.
 //! - `temporary`: finds the temporary outputs that a task reads.
 //! - [`check`]: verifies that a host sends only the declared outputs.
 //! - `companions`: recognizes files that are valid only together, such as a database and its write-ahead log.
@@ -48,6 +48,7 @@ pub mod view;
 
 use std::path::{Path, PathBuf};
 
+use titan_proto::files::{has_glob, unescape_glob};
 use titan_proto::id::JobId;
 
 pub use error::InputError;
@@ -75,14 +76,19 @@ pub struct TaskFiles {
     pub is_synced: bool,
     /// The task's stdin, if the task runs in the project and opens the file there.
     pub stdin_in_project: Option<PathBuf>,
-    /// Local paths to remove from the shared inputs. See [`Job::omitted_paths`](titan_spec::batch::Job::omitted_paths).
-    pub omitted_paths: Vec<Vec<u8>>,
 }
 
 impl TaskFiles {
     /// Returns `true` if one of the task's own inputs is exactly this local path.
     pub(crate) fn names_input(&self, path: &Path) -> bool {
         self.inputs.iter().any(|input| path_from_bytes(&input.local_path) == path)
+    }
+
+    /// Returns `true` if one of the task's own inputs has the same path or glob as `output`.
+    pub(crate) fn updates_in_place(&self, output: &DeclaredOutput) -> bool {
+        let pattern = output.local_pattern();
+        let path = if has_glob(&pattern) { pattern } else { unescape_glob(&pattern) };
+        self.names_input(path_from_bytes(&path))
     }
 
     /// Returns `true` unless `outputs` is just the catch-all pattern, which a `--sync` job gets if it declares no

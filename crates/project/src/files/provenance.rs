@@ -134,7 +134,7 @@ impl ProvenanceCheck {
         let has_finished = |job: &JobId| ancestors.get(job) == Some(&DependencyScope::AllTasks);
         let mut hashes = Vec::new();
         for entry in
-            listing.entries.iter().filter(|entry| entry.blob().is_some() && !inputs.view.is_omitted(&entry.path))
+            listing.entries.iter().filter(|entry| entry.blob().is_some() && !inputs.view.is_hidden(&entry.path))
         {
             if let Some(path) =
                 self.job(task.job).shared_inputs.iter().find_map(|input| local_path_of(input, &entry.path))
@@ -174,7 +174,7 @@ impl ProvenanceCheck {
         for entry in candidates.iter().take_while(|entry| entry.path.starts_with(prefix)) {
             let is_named =
                 parent_dirs(&entry.path).chain([&entry.path[..]]).any(|path| matches_like_shell(&pattern, path));
-            let is_received = entry.blob().is_some() && !inputs.view.is_omitted(&entry.path);
+            let is_received = entry.blob().is_some() && !inputs.view.is_hidden(&entry.path);
             if !is_named || !is_received || outputs().any(|output| output.covers(&entry.path)) {
                 continue;
             }
@@ -196,7 +196,7 @@ pub(crate) fn has_undeclared_outputs(job: &Job) -> bool {
 }
 
 /// Returns the local path of a file in the task directory, if it comes from `input`.
-fn local_path_of(input: &DeclaredInput, task_path: &[u8]) -> Option<PathBuf> {
+pub(super) fn local_path_of(input: &DeclaredInput, task_path: &[u8]) -> Option<PathBuf> {
     let (directory, pattern) = input.local_path.split_at(input.prefix_len);
     let task_path = &*outside::to_local_path(task_path);
     let is_covered =

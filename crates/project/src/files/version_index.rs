@@ -52,8 +52,10 @@ pub struct VersionIndex {
     /// The journal's notes about outputs that were saved under another name, or could not be written to the project.
     pub(crate) renamed_or_blocked_notes: BTreeMap<(TaskId, PathKey), OutputNoteKind>,
     absent_outputs: BTreeSet<(TaskId, PathKey)>,
-    /// The optional outputs that tasks have left out, in the order of their commits.
-    pub(super) omitted_paths: Vec<PathKey>,
+    /// The tasks that have committed each pattern as [`CommittedContent::Omitted`].
+    omitting_tasks: BTreeMap<PathKey, BTreeSet<TaskId>>,
+    /// The keys of `omitting_tasks`, in the order of their first commits.
+    pub(super) omitted_patterns: Vec<PathKey>,
     /// The warnings for the user about each path, with the last task that caused each one.
     pub(crate) caveats: BTreeMap<(OutputCaveat, PathKey), TaskId>,
     /// Paths at which the outputs of two tasks have conflicted.
@@ -215,7 +217,11 @@ impl VersionIndex {
         for &CommittedFile { ref path, prefix_len, content } in files {
             let committed_path = PathKey::from(&path[..]);
             if content == CommittedContent::Omitted {
-                self.omitted_paths.push(PathKey::clone(&committed_path));
+                if !self.omitting_tasks.contains_key(&committed_path) {
+                    self.omitted_patterns.push(PathKey::clone(&committed_path));
+                }
+                self.omitting_tasks.entry(committed_path).or_default().insert(task);
+                continue;
             }
             if let Some(blob) = content.blob() {
                 let author = Some(task).filter(|_| !content.is_unchanged());
@@ -343,6 +349,24 @@ impl VersionIndex {
         let has_written =
             |tasks: &TaskSet| self.versions_at_path(&path, tasks).any(|version| !version.content.is_unchanged());
         self.predecessors_at(task, &path).filter(has_written).last().map(|tasks| tasks.job)
+    }
+
+    /// Returns `true` if a predecessor of `task` has a version of `path`, or of a file inside it.
+    pub(super) fn has_predecessor_version_in(&self, task: TaskId, path: &[u8]) -> bool {
+        let has_version = |path: &PathKey| {
+            self.predecessors_at(task, path).any(|tasks| self.versions_at_path(path, &tasks).next().is_some())
+        };
+        has_version(&path.into()) || self.paths_with_prefix(&[path, b"/"].concat()).any(has_version)
+    }
+
+    /// Returns the jobs in which a predecessor of `task` has committed `pattern` as omitted.
+    pub(super) fn omitting_predecessors(&self, task: TaskId, pattern: &PathKey) -> impl Iterator<Item = JobId> {
+        let omitting = &self.omitting_tasks[pattern];
+        let has_omitted =
+            move |tasks: &TaskSet| tasks.intersect(|first| omitting.range(first..).next().copied()).next().is_some();
+        let predecessors =
+            self.order.ancestors(task.job).keys().filter_map(move |job| self.order.related_tasks(task, *job));
+        predecessors.filter(has_omitted).map(|tasks| tasks.job)
     }
 
     fn versions_in_range(

@@ -13,9 +13,9 @@ use std::path::Path;
 use titan_blobs::database::is_database;
 use titan_config::paths::resolve_path;
 use titan_manager::journal::{CommittedContent, FileAttributes, OutputCaveat};
-use titan_proto::files::{CACHE_MARKER_FILES, FileEntry, OutputPattern, is_safe_relative_path, outside, parent_dirs};
+use titan_proto::files::{CACHE_MARKER_FILES, FileEntry, OutputPattern, is_safe_relative_path, parent_dirs};
 use titan_proto::id::{JobId, TaskId};
-use titan_spec::paths::{DeclaredInput, path_from_bytes, path_to_bytes, printable_path, task_path_of};
+use titan_spec::paths::{DeclaredInput, path_from_bytes, path_to_bytes, task_path_of};
 
 use super::contents::{InputHasher, InputListing};
 use super::digest::FileDigest;
@@ -39,10 +39,8 @@ pub struct InputView {
     contested_cache_paths: Vec<Vec<u8>>,
     /// Maps the task path of each inherited file to its committed path and its version.
     inherited_versions: BTreeMap<Vec<u8>, (Vec<u8>, OutputVersion)>,
-    /// The task paths of the optional outputs that predecessors left out. Any local file there is from an earlier run.
-    omitted_paths: BTreeSet<Vec<u8>>,
-    /// Those of `omitted_paths` at which the shared inputs have an old file.
-    omitted_shared_paths: Vec<Vec<u8>>,
+    /// The task paths of the shared inputs that the task must not get; see [`super::omitted`].
+    pub hidden_shared_paths: BTreeSet<Vec<u8>>,
     /// For each local path that several predecessors wrote, the mode and modification time of every version that has
     /// the same content and location as the inherited one.
     attributes_of_identical_versions: BTreeMap<Vec<u8>, Vec<FileAttributes>>,
@@ -69,32 +67,16 @@ impl InputView {
             view.inherit_versions_from_jobs(task, task_files, version_index);
             for input in task_files.shared_inputs.iter().chain(&task_files.inputs) {
                 view.inherit_versions_matching_input(task, input, version_index);
-                view.add_omitted_directories(task, input, version_index);
             }
         }
-        let is_omitted =
-            |_: &Vec<u8>, (_, version): &mut (Vec<u8>, OutputVersion)| version.content == CommittedContent::Omitted;
-        view.omitted_paths.extend(view.inherited_versions.extract_if(.., is_omitted).map(|(path, _)| path));
-        view.omitted_paths.extend(task_files.omitted_paths.iter().map(|path| outside::to_task_path(path).into_owned()));
         view
     }
 
     pub fn is_empty(&self) -> bool {
         self.project_inputs.is_empty()
             && self.inherited_versions.is_empty()
-            && self.omitted_paths.is_empty()
+            && self.hidden_shared_paths.is_empty()
             && self.output_directories.is_empty()
-    }
-
-    /// Makes the listing remove the old files at omitted paths from the `shared` inputs.
-    pub fn remove_omitted_from(&mut self, shared: &InputListing) {
-        let is_shared = |path: &&Vec<u8>| {
-            let rest = &shared.entries[shared.entries.partition_point(|entry| entry.path < **path)..];
-            let mut similar = rest.iter().take_while(|entry| entry.path.starts_with(path));
-            similar.any(|entry| matches!(entry.path.get(path.len()), None | Some(b'/')))
-        };
-        let paths = self.omitted_paths.iter().filter(|path| !self.inherited_versions.contains_key(*path));
-        self.omitted_shared_paths = paths.filter(is_shared).cloned().collect();
     }
 
     /// Returns the local paths that the task cannot run without, and that no predecessor has written.
@@ -105,18 +87,9 @@ impl InputView {
         self.project_inputs.iter().filter(is_required).map(|input| path_from_bytes(&input.local_path))
     }
 
-    /// Returns `true` if a predecessor left out the path or a directory around it, and no other one wrote it.
-    pub(super) fn is_omitted(&self, task_path: &[u8]) -> bool {
-        let with_slash = || [task_path, b"/"].concat();
-        let has_contents = || {
-            self.inherited_versions
-                .range(with_slash()..)
-                .next()
-                .is_some_and(|(path, _)| path.starts_with(&with_slash()))
-        };
-        parent_dirs(task_path).chain([task_path]).any(|path| self.omitted_paths.contains(path))
-            && !self.inherited_versions.contains_key(task_path)
-            && !has_contents()
+    /// Returns `true` if the task does not get this one of the shared inputs.
+    pub(super) fn is_hidden(&self, task_path: &[u8]) -> bool {
+        parent_dirs(task_path).chain([task_path]).any(|path| self.hidden_shared_paths.contains(path))
     }
 
     /// Returns the versions that the task gets from its predecessors, each with its committed path.
@@ -130,18 +103,12 @@ impl InputView {
     }
 
     /// Returns the inputs that the caller must list in the project. Optional inputs are omitted if they do not exist.
-    ///
-    /// Fails if the task requires an output that a predecessor left out.
-    pub fn inputs_to_list(&self, root: &Path) -> Result<Vec<DeclaredInput>, InputError> {
-        let mut required = self.project_inputs.iter().filter(|input| !input.is_optional && !input.is_glob);
-        if let Some(input) = required.find(|input| self.is_omitted(&input.task_path())) {
-            return Err(InputError::Omitted(printable_path(&input.local_path)));
-        }
+    pub fn inputs_to_list(&self, root: &Path) -> Vec<DeclaredInput> {
         let exists = |input| {
             resolve_inputs(root, std::slice::from_ref(input)).is_ok_and(|paths| paths.iter().any(|path| path.exists()))
         };
         let inputs = self.project_inputs.iter();
-        Ok(inputs.filter(|input| !self.optional_project_inputs.contains(input) || exists(*input)).cloned().collect())
+        inputs.filter(|input| !self.optional_project_inputs.contains(input) || exists(*input)).cloned().collect()
     }
 
     /// Inherits the outputs of the jobs that the task declares as inputs. A `--sync` task inherits the outputs of all
@@ -246,25 +213,6 @@ impl InputView {
                     }
                 }
                 None => {}
-            }
-        }
-    }
-
-    /// Adds the omitted outputs that may be directories around the files that an input matches.
-    fn add_omitted_directories(&mut self, task: TaskId, input: &DeclaredInput, version_index: &VersionIndex) {
-        if version_index.omitted_paths.is_empty() {
-            return;
-        }
-        let pattern = OutputPattern { text: input.local_path.clone(), is_glob: input.is_glob };
-        let prefix = pattern.literal_prefix();
-        let above = parent_dirs(prefix).map(PathKey::from);
-        let below = version_index.paths_with_prefix(prefix).filter(|_| input.is_glob).cloned();
-        for path in above.chain(below) {
-            let newest = find_newest_versions(version_index, task, &path);
-            if newest.first().is_some_and(|version| version.content == CommittedContent::Omitted) {
-                let is_input_inside = input.destination.is_some() || path.len() <= input.prefix_len;
-                let task_path = if is_input_inside { input.task_path() } else { task_path_of(&path, input.prefix_len) };
-                self.omitted_paths.insert(task_path.into_owned());
             }
         }
     }
@@ -380,11 +328,10 @@ impl InputView {
             inherited_files.insert(task_path.clone(), file);
         }
         files.retain(|file| {
-            let path = &file.task_path;
-            !inherited_files.contains_key(path) && !absent_digests.contains_key(path) && !self.is_omitted(path)
+            !inherited_files.contains_key(&file.task_path) && !absent_digests.contains_key(&file.task_path)
         });
-        for path in &self.omitted_shared_paths {
-            inherited_files.insert(path.clone(), removal_entry(path));
+        for path in &self.hidden_shared_paths {
+            inherited_files.entry(path.clone()).or_insert_with(|| removal_entry(path));
         }
         for file in &files {
             implied_dirs.add_parents(&file.task_path, &file.local_path);

@@ -245,7 +245,7 @@ impl PythonDependencies {
             && self.dependency_dir.join("environment.yml").exists()
         {
             return Some(format!(
-                "--venv does not read environment.yml; if tasks need its packages, list them in {REQUIREMENTS_TXT}"
+                "Titan does not read environment.yml; if tasks need its packages, list them in {REQUIREMENTS_TXT}"
             ));
         }
         if self.foreign_lock.is_none() && self.uv_input_files != [UV_LOCK] {

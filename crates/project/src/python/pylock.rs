@@ -53,6 +53,6 @@ fn satisfies(lock: &Value, requirement: &str) -> Option<bool> {
 pub(super) fn named_lock_warning(directory: &Path) -> Option<String> {
     sorted_children(directory).iter().find_map(|path| {
         let purpose = path.file_name()?.to_str()?.strip_prefix("pylock.")?.strip_suffix(".toml")?;
-        Some(format!("--venv does not read pylock.{}.toml; to use it, link it to {PYLOCK_TOML}", printable(purpose)))
+        Some(format!("Titan does not read pylock.{}.toml; to use it, link it to {PYLOCK_TOML}", printable(purpose)))
     })
 }

@@ -92,7 +92,7 @@ async fn resolve_with_fallbacks(context: &BuildContext<'_>) -> Result<Resolution
     let combined_files_hint =
         (dependencies.uv_input_files.len() > 1 && error.problem.contains("No solution")).then(|| {
             format!(
-                "--venv combines {}; to use only the first, as 'uv run' does, run 'uv lock'",
+                "Titan combines {}; to use only the first, as 'uv run' does, run 'uv lock'",
                 dependencies.format_file_names()
             )
         });

@@ -13,7 +13,8 @@ use titan_config::templates::Template;
 use titan_manager::RerunPolicy;
 use titan_proto::command::THOUSANDTHS_PER_GPU;
 
-use super::job::{Checkpoint, CheckpointError, InputSpec, Job, ProjectSync, StdinSpec, Workdir};
+use super::input::{InputSpec, StdinSpec};
+use super::job::{Checkpoint, CheckpointError, Job, ProjectSync, Workdir};
 use super::limits::LimitError;
 use crate::glob::ExcludePattern;
 use crate::paths::{DeclaredInput, PathError};

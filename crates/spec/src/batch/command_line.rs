@@ -7,7 +7,8 @@ use titan_config::templates::shell;
 use titan_config::values::split::InputChunk;
 use titan_proto::command::CommandArg;
 
-use super::job::{Job, RunSpec, StdinSpec, expand_command};
+use super::input::StdinSpec;
+use super::job::{Job, RunSpec, expand_command};
 
 /// Returns the command of a task, quoted for `sh`.
 pub fn command_line(job: &Job, values: &[Vec<u8>], number: u64) -> Vec<u8> {

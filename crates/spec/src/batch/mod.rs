@@ -4,7 +4,8 @@
 //! identify a task across runs.
 //!
 //! # Layout
-//! - [`job`]: a job's command, files and resource request.
+//! - [`job`]: a job's command, files and resource request. [`input`]: the files that its tasks read.
+//! - `skipped_outputs`: the optional outputs of the jobs that `--only` skips.
 //! - [`path_template`]: the path of an input or an output. [`row_paths`]: confines those that other jobs provide.
 //! - [`translate`]: makes a command name the task's copies of files with absolute paths.
 //! - [`builder`]: job defaults and validation.
@@ -25,6 +26,7 @@ pub mod command_line;
 pub mod deferred;
 pub mod file_query;
 pub mod host_request;
+pub mod input;
 pub mod job;
 pub mod join;
 pub mod limits;
@@ -34,6 +36,7 @@ pub mod packing;
 pub mod path_template;
 pub mod row_paths;
 pub mod service;
+mod skipped_outputs;
 pub mod translate;
 pub mod update;
 
@@ -51,12 +54,14 @@ use titan_proto::files::BlobId;
 pub use array::{AxisValues, InterpolatedRange, TaskArray};
 pub use builder::{FrontEnd, GpuAmount, JobBuilder};
 pub use host_request::{ClusterFileOrigin, StoredHostRequest};
-pub use job::{Checkpoint, InputSpec, Job, JobValues, ProjectSync, ReusePolicy, RunSpec, StdinSpec, Workdir};
+pub use input::{InputSpec, StdinSpec};
+pub use job::{Checkpoint, Job, JobValues, ProjectSync, ReusePolicy, RunSpec, Workdir};
 pub use limits::LimitTemplates;
 pub use lists::{ListSource, ListSourceKind, ValueLists};
 pub use output::{OutputSettings, ProgressMode};
 pub use path_template::PathTemplate;
 pub use service::ServiceSettings;
+pub use skipped_outputs::SkippedOutputs;
 
 /// Default grace period between SIGTERM and SIGKILL when a task is stopped.
 pub const DEFAULT_KILL_AFTER: Duration = Duration::from_secs(5);

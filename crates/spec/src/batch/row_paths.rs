@@ -9,7 +9,8 @@ use titan_config::templates::{Placeholder, Template, ValueSelector};
 use titan_proto::files::{outside, parent_dirs};
 
 use super::deferred::DeferredArray;
-use super::job::{InputSpec, Job, JobValues};
+use super::input::InputSpec;
+use super::job::{Job, JobValues};
 use super::path_template::PathTemplate;
 use crate::paths::{PathError, printable_path};
 use crate::project_dir::ProjectDir;

@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
-use titan_config::templates::shell::Interpreter;
 use titan_proto::service::{self, ServicePort};
 
-use super::job::{RunSpec, expand_command};
+use super::job::{Job, RunSpec};
+use super::translate::TaskCommand;
 
 /// The service-specific settings of a job.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
@@ -75,21 +75,17 @@ impl ServiceSettings {
     /// Converts the settings to the form that is sent to agents.
     ///
     /// `is_remotely_reachable` specifies whether other hosts must be able to connect to the service.
-    pub fn to_agent_config(
-        &self,
-        interpreter: Option<&Interpreter>,
-        is_remotely_reachable: bool,
-    ) -> service::ServiceConfig {
+    pub fn to_agent_config(&self, job: &Job, is_remotely_reachable: bool) -> service::ServiceConfig {
         let liveness_probe =
             self.liveness.as_ref().map(|LivenessSpec { probe, interval, failure_threshold }| service::LivenessProbe {
-                probe: probe.to_agent_probe(interpreter),
+                probe: probe.to_agent_probe(job),
                 interval_ms: interval.as_millis() as u64,
                 failure_threshold: *failure_threshold,
             });
         service::ServiceConfig {
             ports: self.ports.clone(),
             is_remotely_reachable,
-            readiness_probe: self.readiness_probe.to_agent_probe(interpreter),
+            readiness_probe: self.readiness_probe.to_agent_probe(job),
             ready_timeout_ms: self.ready_timeout.as_millis() as u64,
             liveness_probe,
             stop_signal: self.stop_signal,
@@ -98,7 +94,7 @@ impl ServiceSettings {
 }
 
 impl ProbeSpec {
-    fn to_agent_probe(&self, interpreter: Option<&Interpreter>) -> service::ServiceProbe {
+    fn to_agent_probe(&self, job: &Job) -> service::ServiceProbe {
         match self {
             Self::Started => service::ServiceProbe::Started,
             Self::Connect(port) => service::ServiceProbe::Connect(port.clone()),
@@ -107,7 +103,7 @@ impl ProbeSpec {
                 path: path.clone(),
                 expected_status: *expected_status,
             },
-            Self::Command(run) => service::ServiceProbe::Command(expand_command(run, interpreter, &[], 1)),
+            Self::Command(run) => service::ServiceProbe::Command(TaskCommand::new(job, &[], 1).args_of(run)),
         }
     }
 }

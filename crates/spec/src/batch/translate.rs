@@ -12,7 +12,8 @@ use titan_config::templates::pieces::Piece;
 use titan_proto::command::{AgentPlaceholder, CommandArg};
 use titan_proto::files::{has_glob, outside, unescape_glob};
 
-use super::job::{InputSpec, Job, RunSpec, expand_command, shell_args};
+use super::input::InputSpec;
+use super::job::{Job, RunSpec, expand_command, shell_args};
 use super::path_template::PathTemplate;
 use crate::paths::{DeclaredInput, contains_slash_dot_slash, normalize};
 use crate::project_dir::ProjectDir;
@@ -148,8 +149,13 @@ impl<'a> TaskCommand<'a> {
 
     /// Returns the program and its arguments.
     pub fn args(&self) -> Vec<CommandArg> {
+        self.args_of(&self.job.run)
+    }
+
+    /// Like [`Self::args`], for any command that runs in the task's directory.
+    pub(super) fn args_of(&self, run: &RunSpec) -> Vec<CommandArg> {
         let Self { job, values, number, .. } = *self;
-        match &job.run {
+        match run {
             RunSpec::Command(templates) if self.has_translated_paths() => {
                 let mut args = Vec::new();
                 for template in templates {
@@ -316,10 +322,11 @@ fn resolve_markers(marked: &CommandArg) -> CommandArg {
 /// Returns `true` if a path can start after this text: at the start of a word, after an option such as `-I`, or in a URL.
 fn starts_path(preceding_text: &[u8]) -> bool {
     let letter_count = preceding_text.iter().rev().take_while(|byte| byte.is_ascii_alphabetic()).count();
-    let before_option =
-        preceding_text[..preceding_text.len() - letter_count].strip_suffix(b"-").filter(|_| letter_count > 0);
-    before_option.unwrap_or(preceding_text).last().is_none_or(|byte| DELIMITERS.contains(byte))
-        || is_url_scheme(preceding_text)
+    let before_option = match &preceding_text[..preceding_text.len() - letter_count] {
+        [before @ .., b'-'] if letter_count > 0 => before,
+        _ => preceding_text,
+    };
+    before_option.last().is_none_or(|byte| DELIMITERS.contains(byte)) || is_url_scheme(preceding_text)
 }
 
 /// Returns `true` if the text ends like `file://` or `sqlite:///`.

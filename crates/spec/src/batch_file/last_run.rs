@@ -62,14 +62,9 @@ impl LastRun {
             .flatten()
             .filter(|file| !file.content.is_unchanged() && file.content != CommittedContent::Deleted);
         let paths = written.flat_map(|file| path_from_bytes(&file.path).ancestors()).map(|path| base_dir.join(path));
-        let omitted_paths = self.omitted_paths().map(|path| base_dir.join(path_from_bytes(path))).collect();
-        CurrentOutputs { files: LocalFiles(base_dir), paths: paths.collect(), omitted_paths }
-    }
-
-    /// Returns the optional outputs that the tasks have left out.
-    pub(super) fn omitted_paths(&self) -> impl Iterator<Item = &Vec<u8>> {
-        let files = self.outputs_by_row.values().flatten();
-        files.filter(|file| file.content == CommittedContent::Omitted).map(|file| &file.path)
+        let omitted = self.outputs_by_row.values().flatten().filter(|file| file.content == CommittedContent::Omitted);
+        let omitted_patterns = omitted.map(|file| OutputPattern { text: file.path.clone(), is_glob: true }).collect();
+        CurrentOutputs { files: LocalFiles(base_dir), paths: paths.collect(), omitted_patterns }
     }
 }
 
@@ -78,7 +73,7 @@ struct CurrentOutputs<'a> {
     files: LocalFiles<'a>,
     /// The outputs and their ancestors.
     paths: BTreeSet<PathBuf>,
-    omitted_paths: BTreeSet<PathBuf>,
+    omitted_patterns: Vec<OutputPattern>,
 }
 
 impl FileTree for CurrentOutputs<'_> {
@@ -98,7 +93,9 @@ impl FileTree for CurrentOutputs<'_> {
     }
 
     fn open(&self, path: &[u8]) -> io::Result<File> {
-        let is_omitted = self.omitted_paths.contains(&self.files.0.join(path_from_bytes(path)));
+        let is_output = self.paths.contains(&self.files.0.join(path_from_bytes(path)));
+        let local_path = path.strip_prefix(b"./").unwrap_or(path);
+        let is_omitted = !is_output && self.omitted_patterns.iter().any(|pattern| pattern.covers(local_path));
         if is_omitted { Err(io::ErrorKind::NotFound.into()) } else { self.files.open(path) }
     }
 }

@@ -20,7 +20,10 @@ pub(super) fn unify_spellings(entries: &mut [JobEntry]) {
         return;
     }
     let parent_count = entries.iter().filter(|entry| entry.is_valid).map(count_reached_parents).max().unwrap_or(0);
-    for JobEntry { job, .. } in entries.iter_mut().filter(|entry| parent_count > 0 && entry.job.has_files()) {
+    if parent_count == 0 {
+        return;
+    }
+    for JobEntry { job, .. } in entries.iter_mut().filter(|entry| entry.job.has_files()) {
         let mut project = job.project_dir.clone();
         project.parent_count = parent_count;
         job.set_project_dir(project);
@@ -102,7 +105,10 @@ fn share_outputs(entries: &mut [JobEntry]) {
 /// Returns the outputs of a job. Those that differ between its tasks are represented by their directories.
 fn output_paths(entry: &JobEntry) -> TranslatedPaths {
     let mut paths = TranslatedPaths::default();
-    for output in entry.job.outputs.iter().filter(|_| entry.is_valid) {
+    if !entry.is_valid {
+        return paths;
+    }
+    for output in &entry.job.outputs {
         let fixed_len = known_part(&text_with_unknowns(output)).len();
         for (values, number) in rows_with_distinct_starts(entry, output) {
             paths.add_template(output, &values, number, &entry.job.project_dir, |path| {

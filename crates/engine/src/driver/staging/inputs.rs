@@ -2,7 +2,7 @@
 
 use std::cell::RefCell;
 use std::os::unix::ffi::OsStringExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -131,11 +131,12 @@ impl StagingContext {
         view.allows_absent_files = matches!(purpose, Purpose::Plan);
         let shared = sources.has_shared_inputs.then(|| self.list_shared_inputs(task.job, is_local)).transpose()?;
         let shared_listing = shared.as_ref().map(|(_, listing)| &**listing);
+        let hidden_files = self.omitted_outputs.hidden_from(task);
         if let Some(listing) = shared_listing {
-            view.remove_omitted_from(listing);
+            view.hidden_shared_paths = hidden_files.in_shared_inputs(listing);
         }
         let stdin_paths = files.chunk.iter().map(|chunk| &*chunk.path).chain(files.stdin_in_project.as_deref());
-        self.omitted_outputs.require(task, view.required_project_paths().chain(stdin_paths))?;
+        hidden_files.require(view.required_project_paths().chain(stdin_paths))?;
         let (mut own, mut caveats) =
             if view.is_empty() { Default::default() } else { self.list_inputs(task, &view, is_local, attempt_count)? };
         if let Some(chunk) = &files.chunk {
@@ -260,23 +261,23 @@ impl StagingContext {
         is_local: bool,
         attempt_count: u32,
     ) -> Result<(InputListing, InputCaveats), TaskError> {
-        let inputs = input_view.inputs_to_list(&self.project_root)?;
+        let inputs = input_view.inputs_to_list(&self.project_root);
+        let hidden_files = self.omitted_outputs.hidden_from(task);
+        let is_hidden = |path: &Path| hidden_files.contains(path);
         let mut pass = 1;
         loop {
             // A missing file is an error if it was declared explicitly. A discovered file may just have been
             // renamed since the previous pass, so retries list only the files that exist in two successive scans.
             // `attempt_count` and `pass` both start at 1, so subtracting 2 gives the number of retries.
-            let mut scan = match (attempt_count + pass).saturating_sub(2) {
-                0 => listing::scan(&self.project_root, &inputs)?,
+            let scan = match (attempt_count + pass).saturating_sub(2) {
+                0 => listing::scan(&self.project_root, &inputs, &is_hidden)?,
                 retry_count => listing::scan_without_transient_files(
                     &self.project_root,
                     &inputs,
+                    &is_hidden,
                     SETTLE_DELAY * retry_count.min(MAX_SETTLE_FACTOR),
                 )?,
             };
-            if let Some(is_hidden) = self.omitted_outputs.hidden_from(task) {
-                scan.files.retain(|file| !is_hidden(&file.local_path));
-            }
             let caveats = RefCell::new(Vec::from_iter(
                 scan.contested_paths.into_iter().map(|path| (OutputCaveat::ContestedInput, path)),
             ));

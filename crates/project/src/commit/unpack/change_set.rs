@@ -83,17 +83,13 @@ impl ResultUnpacker<'_> {
         Ok(changes)
     }
 
-    /// Returns an entry for each optional output that the task has left out, apart from globs.
+    /// Returns an entry for each optional output that the task has left out, or that may match files which it has left out.
     fn omitted_outputs(&self) -> Vec<CommittedFile> {
         let mut files = Vec::new();
         for (output, evidence) in &self.declared_outputs {
-            let path = output.declared_path();
-            let is_omitted = output.is_optional && *evidence == WriteEvidence::Nothing && !output.pattern.is_glob;
-            // A `--sync` task does not send an input that it leaves unchanged.
-            let has_own_version = self.changed_inputs.contains_key(&path)
-                || (self.task_files.is_synced && self.task_files.names_input(&path));
-            if is_omitted && !has_own_version {
-                let path = path_to_bytes(&path).to_vec();
+            let may_be_incomplete = output.pattern.is_glob || *evidence == WriteEvidence::Nothing;
+            if output.is_optional && may_be_incomplete && !self.task_files.updates_in_place(output) {
+                let path = output.local_pattern();
                 files.push(CommittedFile { path, prefix_len: output.prefix_len(), content: CommittedContent::Omitted });
             }
         }

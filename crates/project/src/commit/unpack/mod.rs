@@ -217,9 +217,12 @@ impl<'a> ResultUnpacker<'a> {
             return Ok(());
         }
         // An old copy of an optional output may have come with a directory among the task's inputs.
-        let is_old_copy =
-            content.is_unchanged() && !self.task_files.is_synced && !self.task_files.names_input(&local_path);
-        if is_old_copy && output.is_optional && output.declared_path() == local_path && !content.is_directory() {
+        let is_old_copy = content.is_unchanged()
+            && !self.task_files.is_synced
+            && !self.task_files.names_input(&local_path)
+            && !self.task_files.updates_in_place(output);
+        let is_required = |output: &DeclaredOutput| !output.is_optional && output.pattern.covers(task_path);
+        if is_old_copy && output.is_optional && !self.task_files.outputs.iter().any(is_required) {
             return Ok(());
         }
         let evidence = match content {

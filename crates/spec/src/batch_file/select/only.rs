@@ -9,11 +9,12 @@ use std::sync::Arc;
 use titan_config::templates::shell::words::named_paths;
 use titan_config::text::{pluralize, printable};
 use titan_manager::JobDependency;
-use titan_manager::journal::JournaledRows;
-use titan_proto::files::OutputPattern;
+use titan_manager::journal::{CommittedContent, JournaledRows};
+use titan_proto::files::{OutputPattern, has_glob};
 use titan_proto::id::{JobId, TaskId};
 
 use super::{LastRuns, SelectError, find_job, with_dependencies};
+use crate::batch::SkippedOutputs;
 use crate::batch::job::expand_command;
 use crate::batch::{InputSpec, Job, JobValues, PathTemplate, TaskArray};
 use crate::batch_file::last_run::LastRun;
@@ -53,7 +54,7 @@ impl Selector<'_> {
         let inputs: Vec<_> = jobs.iter().map(|job| self.inputs_as_paths(*job)).collect::<Result<_, _>>()?;
         for (&job, inputs) in jobs.iter().zip(inputs) {
             self.select_tasks(job)?;
-            self.file.entries[job.0 as usize].job.omitted_paths = self.omitted_paths(job);
+            self.file.entries[job.0 as usize].job.skipped_outputs = self.skipped_outputs(job);
             self.rewire(job, inputs);
             self.check_temporary_inputs(job)?;
         }
@@ -69,16 +70,31 @@ impl Selector<'_> {
         Ok(self.file)
     }
 
-    /// Returns the optional outputs that the predecessors of `job` left out when they last ran.
-    fn omitted_paths(&self, job: JobId) -> BTreeSet<Vec<u8>> {
-        let mut paths = BTreeSet::new();
-        for upstream in self.order.ancestors(job).keys().filter(|upstream| !self.is_whole(**upstream)) {
-            let upstream = &self.entry(*upstream).job;
-            if upstream.outputs.iter().any(|output| output.is_optional) {
-                paths.extend((self.last_runs)(upstream).unwrap_or_default().omitted_paths().cloned());
+    /// Returns what the predecessors of `job` that do not run have left out, and written, when they last ran.
+    fn skipped_outputs(&self, job: JobId) -> SkippedOutputs {
+        let mut outputs = SkippedOutputs::default();
+        let ancestors = self.order.ancestors(job).keys();
+        if !ancestors.clone().any(|upstream| self.entry(*upstream).job.outputs.iter().any(|output| output.is_optional))
+        {
+            return outputs;
+        }
+        for upstream in ancestors.filter(|upstream| !self.is_whole(**upstream)) {
+            let entry = self.entry(*upstream);
+            let mut run = (self.last_runs)(&entry.job).unwrap_or_default();
+            if self.selected.contains_key(upstream) {
+                for index in 0..entry.array().count() as u32 {
+                    run.outputs_by_row.remove(&entry.task_values_and_number(index).0);
+                }
+            }
+            for file in run.outputs_by_row.into_values().flatten() {
+                if file.content != CommittedContent::Omitted {
+                    outputs.written_paths.insert(file.path);
+                } else if !(entry.job.accumulates && has_glob(&file.path)) {
+                    outputs.omitted_patterns.insert(file.path);
+                }
             }
         }
-        paths
+        outputs
     }
 
     fn entry(&self, job: JobId) -> &JobEntry {
