@@ -25,7 +25,7 @@ pub struct BatchFileRequest<'a> {
     pub path: &'a Path,
     /// The path as the user wrote it.
     pub display_path: &'a Path,
-    pub selection: Option<Selection<'a>>,
+    pub selection: Selection<'a>,
     pub context: BatchFileContext,
     /// Environment variables for all jobs and services, which override those in the file.
     pub env: Vec<EnvVar>,
@@ -55,9 +55,7 @@ pub fn load(batch: Batch, request: &BatchFileRequest<'_>) -> Result<Batch, Lifec
     let root = fs::canonicalize(&file.base_dir)
         .map_err(|source| LifecycleError::BaseDirMissing { path: file.base_dir.clone(), source })?;
     let mut batch = Batch { name: file.name.clone(), kind: BatchKind::File(file_info), root, ..batch };
-    if let Some(selection) = &request.selection {
-        file = selection.apply(file, &mut batch).map_err(Error::from)?;
-    }
+    file = request.selection.apply(file, &mut batch).map_err(Error::from)?;
     let mut jobs = Vec::new();
     let mut errors = ErrorCollector::default();
     for JobEntry { mut job, spans, .. } in std::mem::take(&mut file.entries) {
@@ -83,15 +81,12 @@ impl Selection<'_> {
         };
         let all_jobs = names_in(&file);
         select::force(&mut file, self.forced)?;
+        let record = LazyCell::new(|| {
+            records::open(batch, &BatchStore::locate(self.batch_dir).ok()?, /* is_needed */ true, self.frontend)
+        });
+        let created_paths = |job: &Job| record.as_ref().map(|record| record.created_paths(job, &batch.root));
+        select::hide_outputs_of_absent_rows(&mut file, &|job| created_paths(job).unwrap_or_default());
         if !self.only.is_empty() {
-            let record = LazyCell::new(|| {
-                records::open(
-                    batch,
-                    &BatchStore::locate(self.batch_dir).ok()?,
-                    /* is_needed */ true,
-                    self.frontend,
-                )
-            });
             file = select::only(file, self.only, &|job: &Job| record.as_ref()?.last_run(job, &batch.root))?;
         } else if !self.until.is_empty() {
             file = select::until(file, self.until)?;

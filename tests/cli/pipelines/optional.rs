@@ -129,14 +129,80 @@ fn omitted_output_is_hidden_if_it_is_a_symlink_or_a_symlink_leads_to_it() {
 }
 
 #[test]
-fn omitted_directory_of_an_earlier_run_is_not_passed_on() {
+fn optional_directory_has_no_files_of_an_earlier_run() {
     let writer = "name = 'w' | array = { s = ['a', 'b'] } | outputs = [{ path = 'out/{s}/', optional = true }] \
-        | shell = 'case {hits} in *{s}*) mkdir out/{s}; touch out/{s}/f;; esac'";
-    for access in ["inputs = ['out']", "inputs = ['out/*/f']", "sync = true"] {
-        let env = project(HITS, &[writer, &format!("name = 'r' | after = ['w'] | {access} | shell = 'echo out/*/f'")]);
-        assert_eq!(printed(&env, ""), "out/a/f out/b/f");
-        assert_eq!(printed(&env, "--fresh --set hits=a"), "out/a/f", "{access}");
+        | shell = 'case {hits} in *{s}*) mkdir out/{s}; touch out/{s}/{hits};; esac'";
+    for access in ["inputs = ['out']", "inputs = ['out/*/*']", "sync = true"] {
+        let env = project(HITS, &[writer, &format!("name = 'r' | after = ['w'] | {access} | shell = 'echo out/*/*'")]);
+        assert_eq!(printed(&env, ""), "out/a/ab out/b/ab");
+        assert_eq!(printed(&env, "--fresh --set hits=a"), "out/a/a", "{access}");
     }
+}
+
+#[test]
+fn job_runs_without_files_if_all_optional_outputs_are_left_out() {
+    for access in ["inputs = [{ job = 'search' }]", "inputs = ['out/*']", "inputs = ['out']", "shared_inputs = ['out']"]
+    {
+        let reader =
+            format!("name = 'r' | after = ['search'] | {access} | shell = 'echo has $(cat out/*); touch mark'");
+        let env = project(HITS, &[SEARCH, &reader]);
+        assert_eq!(printed(&env, "--set hits=-"), "has", "{access}");
+        assert_eq!(printed(&env, "--fresh"), "has a b", "{access}");
+        assert_eq!(printed(&env, "--fresh --set hits=-"), "has", "{access}");
+        assert_eq!(printed(&env, "--set hits=- --only r"), "has", "{access}");
+        assert!(!env.path("mark").exists(), "{access}");
+    }
+}
+
+#[test]
+fn detached_batch_does_not_skip_an_optional_input_that_it_has_not_uploaded() {
+    let lister = "name = 'list' | outputs = ['list', 'made'] | shell = 'mkdir made; echo {paths} > list'";
+    let run_with = |path: &str, other_inputs: &str| {
+        let reader = format!(
+            "name = 'r' | array = {{ f = {{ lines = 'list', from = 'list' }} }} | shell = 'echo has $(cat {{f}})' \
+             | inputs = [{{ path = '{{f}}', optional = true }}, {other_inputs}]"
+        );
+        let env = with_host(project(&format!("[vars]\npaths = '{path}'"), &[lister, &reader]));
+        env.write("raw/a", "a");
+        try_run(&env, DETACHED)
+    };
+    run_with("raw/a", "").assert_exit_code(1).assert_stderr_contains("input 'raw/a' was neither uploaded");
+    for (path, other_inputs, expected) in
+        [("raw/a", "'raw'", "has a"), ("raw/b", "'raw'", "has"), ("made/b", "", "has")]
+    {
+        assert_eq!(sorted_lines(&run_with(path, other_inputs).assert_exit_code(0)), expected, "{path}");
+    }
+}
+
+#[test]
+fn files_of_rows_that_an_optional_axis_no_longer_finds_are_not_passed_on() {
+    let readers = ["name = 'glob' | inputs = ['used/*']", "name = 'synced' | sync = true"]
+        .map(|keys| format!("{keys} | after = ['use'] | shell = 'echo has $(ls used)'"));
+    for (script, mode) in
+        [("touch used/{s}", "--local"), ("mkdir used/{s}; touch used/{s}/f", "--local"), ("touch used/{s}", DETACHED)]
+    {
+        let user = format!(
+            "name = 'use' | array = {{ s = {{ lines = 'out/*', from = 'search', optional = true }} }} \
+             | shell = '{script}' | outputs = ['used/{{s}}']"
+        );
+        let env = with_host(project(HITS, &[SEARCH, &user, &readers[0], &readers[1]]));
+        env.write("used/notes", "");
+        for (hits, expected) in [("ab", "has a b notes"), ("a", "has a notes"), ("-", "has notes")] {
+            for options in ["--reuse", "--only glob --only synced"] {
+                let options = format!("{mode} --set hits={hits} {options}");
+                assert_eq!(printed(&env, &options), [expected; 2].join(","), "{script}, {options}");
+            }
+        }
+    }
+}
+
+#[test]
+fn warning_names_each_job_that_got_an_old_file() {
+    let readers = ["a", "b"].map(|name| format!("name = '{name}' | after = ['w'] | inputs = ['out'] | shell = 'true'"));
+    let writer = "name = 'w' | array = { s = ['new'] } | outputs = ['out/{s}'] | shell = 'touch out/{s}'";
+    let env = project("", &[writer, &readers[0], &readers[1]]);
+    env.write("out/old", "");
+    run(&env, "").assert_stderr_contains("'a' got files like").assert_stderr_contains("'b' got files like");
 }
 
 #[test]

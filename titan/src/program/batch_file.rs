@@ -7,11 +7,12 @@ use std::path::PathBuf;
 
 use titan_config::cluster::Cluster;
 use titan_engine::run::EngineOptions;
-use titan_lifecycle::batch_file::{self, BatchFileRequest};
+use titan_lifecycle::batch_file::{self, BatchFileRequest, Selection};
 use titan_spec::batch::job::EnvVar;
 use titan_spec::batch_file::BatchFileContext;
 
 use super::runner::{BatchRunner, empty_batch};
+use super::warnings::WarningCollector;
 use super::{Batch, BatchError, Run};
 
 /// A builder for a batch of interdependent jobs that are defined in a TOML file, like `titan batch`.
@@ -80,11 +81,13 @@ impl BatchFile {
     fn create_runner(self, cluster: &Cluster) -> Result<BatchRunner, BatchError> {
         let mut batch = empty_batch(cluster)?;
         batch.settings.reuse_results = self.reuse_results;
+        // The run reports any problem with the record of earlier runs again.
+        let frontend = &WarningCollector::default();
         let request = BatchFileRequest {
             path: &self.path,
             display_path: &self.path,
             // Run all jobs of the file.
-            selection: None,
+            selection: Selection { only: &[], until: &[], forced: &[], batch_dir: self.batch_dir.as_deref(), frontend },
             context: BatchFileContext { variables: self.variables, ..BatchFileContext::for_cluster(cluster) },
             env: self.env,
         };

@@ -9,6 +9,8 @@ use fs_err as fs;
 use titan_fs::{create_private_dir_all, create_private_file};
 use titan_manager::journal::{JournalEntry, JournalFile, RecoveredState};
 use titan_project::snapshot::InputSnapshot;
+use titan_proto::id::JobId;
+use titan_spec::batch::JobValues;
 use titan_store::dir::SNAPSHOT_DIR;
 use titan_store::saved_pipe::STDIN_FILE;
 use titan_store::specification::BatchSpecification;
@@ -65,7 +67,6 @@ pub(super) fn copy_state_for_upload(
     let _ = fs::remove_dir_all(outgoing_dir);
     let results_dir = outgoing_dir.join(PARTIAL_RESULTS_DIR);
     create_private_dir_all(&results_dir)?;
-    specification.write(outgoing_dir)?;
     if batch_dir.join(STDIN_FILE).exists() {
         fs::copy(batch_dir.join(STDIN_FILE), outgoing_dir.join(STDIN_FILE))?;
     }
@@ -87,6 +88,13 @@ pub(super) fn copy_state_for_upload(
         .and_then(|mut journal_copy| journal_copy.append(&reported_entries).and_then(|_| journal_copy.flush()))
         .map_err(io::Error::other)?;
     reported_entries.into_iter().for_each(|entry| recovered.apply(entry, true));
+    let mut specification = specification.clone();
+    for (id, job) in (0..).map(JobId).zip(&mut specification.batch.jobs) {
+        if let JobValues::Deferred(array) = &mut job.values {
+            array.was_unread_at_upload = recovered.rows.get(id).is_none();
+        }
+    }
+    specification.write(outgoing_dir)?;
 
     // These tasks have run, but their output files have not been installed yet, so the next manager needs their
     // results.

@@ -234,7 +234,16 @@ pub fn task_files(job: &Job, values: &[Vec<u8>], number: u64, runs_in_scratch: b
         match input {
             InputSpec::JobOutputs(other_job) => files.input_jobs.push(*other_job),
             InputSpec::PartnerOutputs { dependency_index } => files.input_joins.push(*dependency_index),
-            _ => files.inputs.extend(input.expand(values, number, &job.project_dir)?),
+            _ => {
+                let inputs = input.expand(values, number, &job.project_dir)?;
+                if let JobValues::Deferred(array) = &job.values
+                    && array.was_unread_at_upload
+                    && input.source().is_some_and(|path| path.is_optional && !array.can_expand(path))
+                {
+                    files.unlisted_inputs.extend(inputs.iter().cloned());
+                }
+                files.inputs.extend(inputs);
+            }
         }
     }
     if let StdinSpec::File(stdin) = &job.stdin {

@@ -32,7 +32,8 @@ pub enum InputError {
     #[error("input '{0}' does not match any file on the local machine")]
     UnmatchedGlob(String),
     #[error(
-        "input '{0}' is an optional output that its task did not write; to run without it, make the input optional too"
+        "input '{0}' is an optional output that its task did not write; to run without it, declare it only in inputs, \
+         with optional = true; to use a local file of that name, narrow the output or set accumulate = true"
     )]
     Omitted(String),
     #[error("inputs '{first}' and '{second}' would both be '{destination}' in the task directory")]

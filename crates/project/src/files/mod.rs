@@ -76,6 +76,8 @@ pub struct TaskFiles {
     pub is_synced: bool,
     /// The task's stdin, if the task runs in the project and opens the file there.
     pub stdin_in_project: Option<PathBuf>,
+    /// The optional ones of `inputs` whose paths were unknown when the files of a detached batch were uploaded.
+    pub unlisted_inputs: Vec<DeclaredInput>,
 }
 
 impl TaskFiles {

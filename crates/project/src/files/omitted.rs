@@ -1,6 +1,8 @@
 //! Keeps a task from reading old local files in place of the optional outputs that its predecessors have left out.
 //!
 //! A path is *hidden* from a task if an optional output of a predecessor covers it, and no predecessor has written it.
+//! So is an old output of a job with optional rows. Jobs that accumulate results are exempt.
+//!
 //! Paths are compared both as they are spelled and in canonical form, so a symlink does not reveal a hidden file.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -11,7 +13,7 @@ use titan_config::paths::resolve_path;
 use titan_platform::sync::lock;
 use titan_proto::files::{FileEntryKind, OutputPattern, has_glob, parent_dirs, unescape_glob};
 use titan_proto::id::{JobId, TaskId};
-use titan_spec::batch::{Batch, SkippedOutputs};
+use titan_spec::batch::{Batch, EarlierOutputs};
 use titan_spec::paths::{DeclaredInput, path_from_bytes, path_to_bytes, printable_path};
 
 use super::contents::InputListing;
@@ -32,10 +34,16 @@ struct JobState {
     accumulates: bool,
     follows_optional_outputs: bool,
     shared_inputs: Vec<DeclaredInput>,
-    skipped_outputs: SkippedOutputs,
-    skipped_patterns: PatternIndex,
+    earlier_outputs: EarlierOutputs,
+    earlier_patterns: PatternIndex,
     /// The task path and the absolute local path of each shared file, once a task has needed them.
     shared_files: OnceLock<Vec<(Vec<u8>, PathBuf)>>,
+}
+
+impl JobState {
+    fn has_hidden_files(&self) -> bool {
+        self.follows_optional_outputs && !self.accumulates
+    }
 }
 
 /// Decides which paths are hidden from one task.
@@ -53,17 +61,17 @@ impl OmittedOutputs {
                 batch.jobs[id as usize].outputs.iter().any(|output| output.is_optional)
                     || jobs[id as usize].follows_optional_outputs
             };
-            let mut skipped_patterns = PatternIndex::default();
-            for pattern in &job.skipped_outputs.omitted_patterns {
-                skipped_patterns.add(&root, &pattern[..].into());
+            let mut earlier_patterns = PatternIndex::default();
+            for pattern in &job.earlier_outputs.omitted_patterns {
+                earlier_patterns.add(&root, &pattern[..].into());
             }
             jobs.push(JobState {
                 accumulates: job.accumulates,
-                follows_optional_outputs: !job.skipped_outputs.is_empty()
+                follows_optional_outputs: !job.earlier_outputs.is_empty()
                     || job.dependencies.iter().any(|dependency| leads_to_optional_outputs(dependency.job)),
                 shared_inputs: job.shared_inputs.clone(),
-                skipped_outputs: job.skipped_outputs.clone(),
-                skipped_patterns,
+                earlier_outputs: job.earlier_outputs.clone(),
+                earlier_patterns,
                 shared_files: OnceLock::new(),
             });
         }
@@ -72,7 +80,7 @@ impl OmittedOutputs {
 
     /// Must be called after the predecessors of `task` have committed. Uses blocking I/O.
     pub fn hidden_from(&self, task: TaskId) -> HiddenFiles<'_> {
-        if self.job(task.job).follows_optional_outputs {
+        if self.job(task.job).has_hidden_files() {
             let (index, indexed_count) = &mut *lock(&self.committed);
             let new_patterns = self.versions.lock().omitted_patterns[*indexed_count..].to_vec();
             *indexed_count += new_patterns.len();
@@ -93,30 +101,25 @@ impl HiddenFiles<'_> {
     pub fn contains(&self, path: &Path) -> bool {
         let OmittedOutputs { root, versions, committed, .. } = self.outputs;
         let job = self.outputs.job(self.task.job);
-        if !job.follows_optional_outputs {
+        if !job.has_hidden_files() {
             return false;
         }
         let path: PathBuf = resolve_path(root, path).components().collect();
         let (committed, _) = &*lock(committed);
         let versions = versions.lock();
         let is_written =
-            |path: &[u8]| versions.has_predecessor_version_in(self.task, path) || job.skipped_outputs.has_written(path);
-        // A job that accumulates results wants the older matches of a glob.
-        let applies = |pattern: &[u8], writer: JobId| {
-            !has_glob(pattern) || !(job.accumulates || self.outputs.job(writer).accumulates)
-        };
+            |path: &[u8]| versions.has_predecessor_version_in(self.task, path) || job.earlier_outputs.has_written(path);
         let of_this_batch = committed.matches(&path).filter(|(pattern, _)| {
-            versions.omitting_predecessors(self.task, pattern).any(|writer| applies(pattern, writer))
+            versions.omitting_predecessors(self.task, pattern).any(|writer| !self.outputs.job(writer).accumulates)
         });
-        let of_skipped_jobs =
-            job.skipped_patterns.matches(&path).filter(|(pattern, _)| applies(pattern, self.task.job));
-        let Some((_, declared_spelling)) = of_this_batch.chain(of_skipped_jobs).next() else { return false };
+        let of_earlier_runs = job.earlier_patterns.matches(&path);
+        let Some((_, declared_spelling)) = of_this_batch.chain(of_earlier_runs).next() else { return false };
         !is_written(&declared_spelling) && !is_written(&project_path(root, &path))
     }
 
     /// Fails if one of these local paths, or the file that it leads to, is hidden.
     pub fn require<'p>(&self, paths: impl Iterator<Item = &'p Path>) -> Result<(), InputError> {
-        if !self.outputs.job(self.task.job).follows_optional_outputs {
+        if !self.outputs.job(self.task.job).has_hidden_files() {
             return Ok(());
         }
         for path in paths {
@@ -133,7 +136,7 @@ impl HiddenFiles<'_> {
     pub fn in_shared_inputs(&self, shared: &InputListing) -> BTreeSet<Vec<u8>> {
         let job = self.outputs.job(self.task.job);
         let mut hidden = BTreeSet::new();
-        if !job.follows_optional_outputs {
+        if !job.has_hidden_files() {
             return hidden;
         }
         for (task_path, local_path) in job.shared_files.get_or_init(|| self.locate_shared_files(shared)) {

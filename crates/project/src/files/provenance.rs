@@ -14,13 +14,14 @@ use titan_proto::files::{BlobId, OutputPattern, has_glob, outside, parent_dirs};
 use titan_proto::id::{JobId, TaskId};
 use titan_spec::batch::{Batch, Job};
 use titan_spec::order::DependencyScope;
-use titan_spec::paths::{DeclaredInput, DeclaredOutput, path_from_bytes};
+use titan_spec::paths::{DeclaredInput, DeclaredOutput, path_from_bytes, printable_path};
 
 use super::contents::InputListing;
+use super::listing::resolve_inputs;
 use super::named::NamedFiles;
 use super::output_catalog::{OutputCatalog, project_path};
 use super::view::{InputView, matches_like_shell};
-use super::{SharedVersionIndex, TaskFiles};
+use super::{InputError, SharedVersionIndex, TaskFiles};
 
 #[derive(Debug, Default)]
 pub struct Provenance {
@@ -91,6 +92,28 @@ impl ProvenanceCheck {
             }
         }
         provenance
+    }
+
+    /// Fails if the leader of a detached batch lacks an optional input that the user's machine may have.
+    pub fn require_uploaded(&self, task: TaskId, files: &TaskFiles) -> Result<(), InputError> {
+        let job = self.job(task.job);
+        let listed_inputs = files.inputs.iter().filter(|input| !files.unlisted_inputs.contains(input));
+        for input in &files.unlisted_inputs {
+            let path = &input.local_path;
+            let covers = |other: &DeclaredInput| {
+                other.local_path == b"."
+                    || OutputPattern { text: other.local_path.clone(), is_glob: other.is_glob }.covers(path)
+            };
+            let would_be_uploaded = (job.sync.is_some() && !outside::is_outside(path))
+                || listed_inputs.clone().chain(&job.shared_inputs).any(covers);
+            let could_be_output = || !self.declared_producers(path).is_empty();
+            let is_missing =
+                || resolve_inputs(&self.root, std::slice::from_ref(input)).is_ok_and(|paths| paths.is_empty());
+            if !would_be_uploaded && is_missing() && !could_be_output() {
+                return Err(InputError::NotUploaded(printable_path(path)));
+            }
+        }
+        Ok(())
     }
 
     fn job(&self, job: JobId) -> &Job {

@@ -58,6 +58,8 @@ pub struct VersionIndex {
     pub(super) omitted_patterns: Vec<PathKey>,
     /// The warnings for the user about each path, with the last task that caused each one.
     pub(crate) caveats: BTreeMap<(OutputCaveat, PathKey), TaskId>,
+    /// The warnings about old inputs, which name every job that got the file.
+    pub(crate) old_inputs: BTreeSet<(OutputCaveat, PathKey, JobId)>,
     /// Paths at which the outputs of two tasks have conflicted.
     task_conflict_paths: BTreeSet<PathKey>,
     inode_index: InodeIndex,
@@ -169,6 +171,9 @@ impl VersionIndex {
     pub fn add_note(&mut self, OutputNote { task, path, kind }: &OutputNote) -> bool {
         let path = PathKey::from(&path[..]);
         match *kind {
+            OutputNoteKind::Caveat(caveat @ (OutputCaveat::OldInput | OutputCaveat::PossiblyOldInput)) => {
+                return self.old_inputs.insert((caveat, path, task.job));
+            }
             OutputNoteKind::Caveat(caveat) => {
                 // Journal a warning again only if it now comes from another job.
                 return self.caveats.insert((caveat, path), *task).is_none_or(|previous| previous.job != task.job);

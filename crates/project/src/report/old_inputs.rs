@@ -38,7 +38,7 @@ impl OldFiles {
         let record = LazyCell::new(|| Record::of_batch(batch, batch_dir));
         let catalog = LazyCell::new(|| OutputCatalog::new(jobs, root));
         let undeclared_outputs = LazyCell::new(|| undeclared_outputs(versions, jobs));
-        for ((caveat, path), task) in &versions.caveats {
+        for &(caveat, ref path, reader) in &versions.old_inputs {
             let producers: Vec<JobId> = match caveat {
                 OutputCaveat::OldInput => catalog
                     .producers(path)
@@ -48,12 +48,12 @@ impl OldFiles {
                 OutputCaveat::PossiblyOldInput => {
                     let similar = file_kind(path).and_then(|kind| undeclared_outputs.get(&kind)).into_iter().flatten();
                     let writers = versions.writers(path).map(|writer| writer.job).chain(similar.copied());
-                    writers.filter(|writer| could_wait_for(versions, task.job, *writer)).collect()
+                    writers.filter(|writer| could_wait_for(versions, reader, *writer)).collect()
                 }
                 _ => continue,
             };
-            if let Some(producer) = producers.iter().min_by_key(|job| !could_wait_for(versions, task.job, **job)) {
-                old_files.inputs.entry((task.job, *producer)).or_default().push(path.to_vec());
+            if let Some(producer) = producers.iter().min_by_key(|job| !could_wait_for(versions, reader, **job)) {
+                old_files.inputs.entry((reader, *producer)).or_default().push(path.to_vec());
             }
         }
         if jobs.iter().any(has_undeclared_outputs) && jobs.iter().any(|job| !job.dependencies.is_empty()) {

@@ -22,13 +22,14 @@ use titan_config::values::combine::ValueRow;
 use titan_manager::journal::{
     BatchKey, CommittedFile, FileAttributes, OutputCaveat, PartList, ResultOrigin, StoredSignature, TaskIdentity,
 };
-use titan_proto::files::BlobId;
+use titan_proto::files::{BlobId, parent_dirs};
 use titan_spec::batch::Job;
 use titan_spec::batch_file::last_run::LastRun;
 use titan_spec::paths::path_from_bytes;
 
 use crate::files::contents::content_at;
 use crate::files::digest::FileDigest;
+use crate::files::output_catalog::OutputCatalog;
 use crate::snapshot::SharedInputs;
 
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -177,6 +178,19 @@ impl Record {
             run.absent_paths = files.filter(is_absent).map(|file| file.path.clone()).collect();
         }
         Some(run)
+    }
+
+    /// Returns the files in `root` that a job has created in any run, or the output directories that they are in.
+    pub fn created_paths(&self, job: &Job, root: &Path) -> BTreeSet<Vec<u8>> {
+        let catalog = OutputCatalog::new(std::slice::from_ref(job), root);
+        let mut paths = BTreeSet::new();
+        for (path, file) in &self.written {
+            if file.was_created && file.job == job.name && root.join(path_from_bytes(path)).symlink_metadata().is_ok() {
+                let output_dir = parent_dirs(path).find(|dir| !catalog.producers(dir).is_empty());
+                paths.insert(output_dir.unwrap_or(path).to_vec());
+            }
+        }
+        paths
     }
 
     /// Returns `true` if a task has created the file at `path` in `root`, and it is unchanged.

@@ -67,6 +67,9 @@ pub struct DeferredArray {
     /// Where the values from other jobs may lead, apart from the project. Since batch format 6.
     #[serde(default, skip_serializing_if = "NamedDirectories::is_empty")]
     pub named_directories: NamedDirectories,
+    /// Whether the inputs were uploaded to a detached batch before the rows were known. Since batch format 6.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub was_unread_at_upload: bool,
 }
 
 #[derive(Debug, thiserror::Error)]

@@ -18,13 +18,13 @@ use titan_proto::id::JobId;
 
 use super::array::TaskArray;
 use super::deferred::DeferredArray;
+use super::earlier_outputs::EarlierOutputs;
 use super::file_query::FileQuery;
 use super::input::{InputSpec, StdinSpec};
 use super::limits::LimitTemplates;
 use super::lists::ValueLists;
 use super::path_template::PathTemplate;
 use super::service::ServiceSettings;
-use super::skipped_outputs::SkippedOutputs;
 use super::translate::TranslatedPaths;
 use crate::paths::{DeclaredInput, PathError, parse_task_path, printable_path};
 use crate::project_dir::ProjectDir;
@@ -121,8 +121,8 @@ pub struct Job {
     #[serde(skip_serializing_if = "TranslatedPaths::is_empty")]
     pub translated_paths: TranslatedPaths,
     /// Since batch format 6.
-    #[serde(skip_serializing_if = "SkippedOutputs::is_empty")]
-    pub skipped_outputs: SkippedOutputs,
+    #[serde(skip_serializing_if = "EarlierOutputs::is_empty")]
+    pub earlier_outputs: EarlierOutputs,
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -5,7 +5,7 @@
 //!
 //! # Layout
 //! - [`job`]: a job's command, files and resource request. [`input`]: the files that its tasks read.
-//! - `skipped_outputs`: the optional outputs of the jobs that `--only` skips.
+//! - `earlier_outputs`: the old files that a job must not get.
 //! - [`path_template`]: the path of an input or an output. [`row_paths`]: confines those that other jobs provide.
 //! - [`translate`]: makes a command name the task's copies of files with absolute paths.
 //! - [`builder`]: job defaults and validation.
@@ -24,6 +24,7 @@ pub(crate) mod array;
 pub mod builder;
 pub mod command_line;
 pub mod deferred;
+mod earlier_outputs;
 pub mod file_query;
 pub mod host_request;
 pub mod input;
@@ -36,7 +37,6 @@ pub mod packing;
 pub mod path_template;
 pub mod row_paths;
 pub mod service;
-mod skipped_outputs;
 pub mod translate;
 pub mod update;
 
@@ -53,6 +53,7 @@ use titan_proto::files::BlobId;
 
 pub use array::{AxisValues, InterpolatedRange, TaskArray};
 pub use builder::{FrontEnd, GpuAmount, JobBuilder};
+pub use earlier_outputs::EarlierOutputs;
 pub use host_request::{ClusterFileOrigin, StoredHostRequest};
 pub use input::{InputSpec, StdinSpec};
 pub use job::{Checkpoint, Job, JobValues, ProjectSync, ReusePolicy, RunSpec, Workdir};
@@ -61,7 +62,6 @@ pub use lists::{ListSource, ListSourceKind, ValueLists};
 pub use output::{OutputSettings, ProgressMode};
 pub use path_template::PathTemplate;
 pub use service::ServiceSettings;
-pub use skipped_outputs::SkippedOutputs;
 
 /// Default grace period between SIGTERM and SIGKILL when a task is stopped.
 pub const DEFAULT_KILL_AFTER: Duration = Duration::from_secs(5);

@@ -96,6 +96,9 @@ impl FileTree for CurrentOutputs<'_> {
         let is_output = self.paths.contains(&self.files.0.join(path_from_bytes(path)));
         let local_path = path.strip_prefix(b"./").unwrap_or(path);
         let is_omitted = !is_output && self.omitted_patterns.iter().any(|pattern| pattern.covers(local_path));
-        if is_omitted { Err(io::ErrorKind::NotFound.into()) } else { self.files.open(path) }
+        if is_omitted {
+            return Err(io::Error::new(io::ErrorKind::NotFound, "the job left it out when it last ran"));
+        }
+        self.files.open(path)
     }
 }

@@ -68,6 +68,11 @@ impl PathShape {
         (self.starts_like(other) && self.ends_like(other)) || contains(self, other) || contains(other, self)
     }
 
+    /// Returns `true` if this is certainly a directory that `other` is inside.
+    pub(super) fn is_directory_of(&self, other: &Self) -> bool {
+        self.is_literal && other.prefix.starts_with(&self.prefix) && other.component_count > self.component_count
+    }
+
     fn starts_like(&self, other: &Self) -> bool {
         self.prefix.starts_with(&other.prefix) || other.prefix.starts_with(&self.prefix)
     }

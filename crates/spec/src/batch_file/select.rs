@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 use titan_config::Diagnostic;
 use titan_config::templates::shell::quote_for_message;
 use titan_config::text::printable;
+use titan_proto::files::escape_glob;
 
 use super::last_run::LastRun;
 use super::validate::reorder;
@@ -55,6 +56,25 @@ impl Diagnostic for SelectError {
             }
             Self::ForcedJobOmitted(_) => "select the job too, or remove --force".to_owned(),
         })
+    }
+}
+
+/// Keeps the files that a job with optional rows has created in earlier runs from the jobs that wait for it.
+///
+/// `created_paths` returns the local paths of those files. This must precede any selection.
+pub fn hide_outputs_of_absent_rows(file: &mut BatchFile, created_paths: &dyn Fn(&Job) -> BTreeSet<Vec<u8>>) {
+    // For each job, the patterns that apply to its dependents. A job depends only on earlier ones.
+    let mut patterns_by_job: Vec<BTreeSet<Vec<u8>>> = Vec::new();
+    for JobEntry { job, .. } in &mut file.entries {
+        let inherited = job.dependencies.iter().flat_map(|dependency| &patterns_by_job[dependency.job.0 as usize]);
+        let mut patterns: BTreeSet<Vec<u8>> = inherited.cloned().collect();
+        if job.has_files() {
+            job.earlier_outputs.omitted_patterns.clone_from(&patterns);
+        }
+        if job.values.has_optional_rows() && !job.accumulates {
+            patterns.extend(created_paths(job).iter().map(|path| escape_glob(path)));
+        }
+        patterns_by_job.push(patterns);
     }
 }
 

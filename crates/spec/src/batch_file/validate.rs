@@ -56,7 +56,6 @@ pub(super) fn validate_and_sort(
         }
     }
     outside_paths::unify_spellings(&mut entries);
-    make_inputs_from_optional_rows_optional(&mut entries);
     let output_index = OutputIndex::build(&entries, order.as_deref(), errors);
     for job_index in (0..entries.len()).filter(|_| is_new_batch) {
         output_index.check_inlined_files(&entries, job_index, errors);
@@ -65,6 +64,7 @@ pub(super) fn validate_and_sort(
             output_index.defer_shared_inputs(&mut entries[job_index].job, job_index, base_dir);
         }
     }
+    make_gathered_inputs_optional(&mut entries);
     match order {
         Some(order) => {
             let mut entries = reorder(entries, &order);
@@ -76,22 +76,31 @@ pub(super) fn validate_and_sort(
     }
 }
 
-/// Lets a job run without the directories and globs that a dependency would fill, if that may have no tasks.
-fn make_inputs_from_optional_rows_optional(entries: &mut [JobEntry]) {
-    let mut output_shapes = Vec::new();
-    for job in entries.iter().map(|entry| &entry.job).filter(|job| job.values.has_optional_rows()) {
-        let shapes = job.outputs.iter().map(|output| PathShape::of_template(output, job));
-        output_shapes.extend(shapes.filter(PathShape::has_known_start));
+/// Lets a job run without the directories and globs that only optional outputs, or a job without tasks, would fill.
+fn make_gathered_inputs_optional(entries: &mut [JobEntry]) {
+    let (mut of_optional_rows, mut of_optional_outputs) = (Vec::new(), Vec::new());
+    for job in entries.iter().map(|entry| &entry.job) {
+        for output in &job.outputs {
+            let shape = PathShape::of_template(output, job);
+            if job.values.has_optional_rows() && shape.has_known_start() {
+                of_optional_rows.push(shape);
+            } else if output.is_optional && shape.has_known_start() {
+                of_optional_outputs.push(shape);
+            }
+        }
     }
     for JobEntry { job, .. } in entries.iter_mut().filter(|entry| !entry.job.dependencies.is_empty()) {
         let mut inputs = std::mem::take(&mut job.inputs);
         for input in &mut inputs {
-            if let InputSpec::Path(path) = input
-                && !path.has_placeholders()
-            {
-                let shape = PathShape::of_template(path, job);
-                path.is_optional |= output_shapes.iter().any(|output| output.likely_overlaps(&shape));
-            }
+            let InputSpec::Path(path) = input else { continue };
+            let shape = PathShape::of_template(path, job);
+            let is_glob = path.has_glob() && shape.has_known_start();
+            let gathers =
+                |output: &PathShape| (is_glob && output.likely_overlaps(&shape)) || shape.is_directory_of(output);
+            let overlaps_optional_rows =
+                !path.has_placeholders() && of_optional_rows.iter().any(|output| output.likely_overlaps(&shape));
+            path.is_optional |=
+                overlaps_optional_rows || of_optional_outputs.iter().chain(&of_optional_rows).any(gathers);
         }
         job.inputs = inputs;
     }

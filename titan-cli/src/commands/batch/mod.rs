@@ -192,7 +192,7 @@ pub(super) fn load_jobs(
     let context = BatchFileContext { allows_large_jobs: args.allow_large_jobs, variables: args.set.clone(), ..context };
     let env = parse_env_vars(&args.env)?;
     let (batch_dir, frontend) = (args.common.storage.batch_dir.as_deref(), &*frontend::terminal());
-    let selection = Some(Selection { only: &args.only, until: &args.until, forced: &args.force, batch_dir, frontend });
+    let selection = Selection { only: &args.only, until: &args.until, forced: &args.force, batch_dir, frontend };
     Ok(batch_file::load(batch, &BatchFileRequest { path, display_path: &args.file, selection, context, env })?)
 }
 

@@ -137,6 +137,11 @@ impl StagingContext {
         }
         let stdin_paths = files.chunk.iter().map(|chunk| &*chunk.path).chain(files.stdin_in_project.as_deref());
         hidden_files.require(view.required_project_paths().chain(stdin_paths))?;
+        if self.is_leader
+            && let Some(provenance) = &self.provenance
+        {
+            provenance.require_uploaded(task, files)?;
+        }
         let (mut own, mut caveats) =
             if view.is_empty() { Default::default() } else { self.list_inputs(task, &view, is_local, attempt_count)? };
         if let Some(chunk) = &files.chunk {

@@ -83,12 +83,11 @@ impl ResultUnpacker<'_> {
         Ok(changes)
     }
 
-    /// Returns an entry for each optional output that the task has left out, or that may match files which it has left out.
+    /// Returns an entry for each optional output. Even a directory or a glob that the task has written may lack files.
     fn omitted_outputs(&self) -> Vec<CommittedFile> {
         let mut files = Vec::new();
-        for (output, evidence) in &self.declared_outputs {
-            let may_be_incomplete = output.pattern.is_glob || *evidence == WriteEvidence::Nothing;
-            if output.is_optional && may_be_incomplete && !self.task_files.updates_in_place(output) {
+        for (output, _) in &self.declared_outputs {
+            if output.is_optional && !self.task_files.updates_in_place(output) {
                 let path = output.local_pattern();
                 files.push(CommittedFile { path, prefix_len: output.prefix_len(), content: CommittedContent::Omitted });
             }

@@ -170,6 +170,11 @@ impl Record {
                 job.rows = Some(rows);
             }
         }
+        for (id, job) in (0..).map(JobId).zip(batch.history.batch.iter().flat_map(|batch| &batch.jobs)) {
+            if batch.history.rows.get(id).is_some_and(<[_]>::is_empty) {
+                self.jobs.entry(job.name.clone()).or_default().merge_run_without_tasks(batch);
+            }
+        }
         for file in self.written.values_mut() {
             file.versions.sort_by_key(|version| Reverse(version.recorded_at_ms));
             file.versions.truncate(MAX_VERSIONS);
@@ -233,6 +238,13 @@ impl RecordedJob {
         self.tasks = new_tasks;
         let has_run_again = |task: &RecordedTask| latest_ms_by_position[&task.position] > task.recorded_at_ms;
         self.tasks.retain(|task| !(task.is_result_without_files() && has_run_again(task)));
+    }
+
+    fn merge_run_without_tasks(&mut self, batch: &BatchResults<'_>) {
+        if self.last_run_ms <= Some(batch.key.started_at_ms) {
+            self.outputs_by_row.clear();
+            self.last_run_ms = Some(batch.key.started_at_ms);
+        }
     }
 
     fn merge_last_run(&mut self, batch: &BatchResults<'_>, tasks: &[TaskView<'_>]) {

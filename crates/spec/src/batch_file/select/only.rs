@@ -10,12 +10,12 @@ use titan_config::templates::shell::words::named_paths;
 use titan_config::text::{pluralize, printable};
 use titan_manager::JobDependency;
 use titan_manager::journal::{CommittedContent, JournaledRows};
-use titan_proto::files::{OutputPattern, has_glob};
+use titan_proto::files::OutputPattern;
 use titan_proto::id::{JobId, TaskId};
 
 use super::{LastRuns, SelectError, find_job, with_dependencies};
-use crate::batch::SkippedOutputs;
 use crate::batch::job::expand_command;
+use crate::batch::{EarlierOutputs, Workdir};
 use crate::batch::{InputSpec, Job, JobValues, PathTemplate, TaskArray};
 use crate::batch_file::last_run::LastRun;
 use crate::batch_file::validate::reorder;
@@ -54,7 +54,7 @@ impl Selector<'_> {
         let inputs: Vec<_> = jobs.iter().map(|job| self.inputs_as_paths(*job)).collect::<Result<_, _>>()?;
         for (&job, inputs) in jobs.iter().zip(inputs) {
             self.select_tasks(job)?;
-            self.file.entries[job.0 as usize].job.skipped_outputs = self.skipped_outputs(job);
+            self.file.entries[job.0 as usize].job.earlier_outputs = self.earlier_outputs(job);
             self.rewire(job, inputs);
             self.check_temporary_inputs(job)?;
         }
@@ -70,12 +70,12 @@ impl Selector<'_> {
         Ok(self.file)
     }
 
-    /// Returns what the predecessors of `job` that do not run have left out, and written, when they last ran.
-    fn skipped_outputs(&self, job: JobId) -> SkippedOutputs {
-        let mut outputs = SkippedOutputs::default();
+    /// Adds what the predecessors of `job` that do not run have left out, and written, when they last ran.
+    fn earlier_outputs(&self, job: JobId) -> EarlierOutputs {
+        let mut outputs = self.entry(job).job.earlier_outputs.clone();
         let ancestors = self.order.ancestors(job).keys();
-        if !ancestors.clone().any(|upstream| self.entry(*upstream).job.outputs.iter().any(|output| output.is_optional))
-        {
+        let has_optional_outputs = |job: &JobId| self.entry(*job).job.outputs.iter().any(|output| output.is_optional);
+        if outputs.is_empty() && !ancestors.clone().any(has_optional_outputs) {
             return outputs;
         }
         for upstream in ancestors.filter(|upstream| !self.is_whole(**upstream)) {
@@ -89,7 +89,7 @@ impl Selector<'_> {
             for file in run.outputs_by_row.into_values().flatten() {
                 if file.content != CommittedContent::Omitted {
                     outputs.written_paths.insert(file.path);
-                } else if !(entry.job.accumulates && has_glob(&file.path)) {
+                } else if !entry.job.accumulates {
                     outputs.omitted_patterns.insert(file.path);
                 }
             }
@@ -249,6 +249,10 @@ impl Selector<'_> {
             _ => true,
         });
         job.inputs.extend(path_inputs);
+        // If the other jobs have produced nothing, the tasks must still not see the files in the project.
+        if self.entry(id).job.has_files() && !job.has_files() {
+            job.workdir = Workdir::Scratch;
+        }
         if let JobValues::Deferred(array) = &mut job.values {
             array.implied_dependencies =
                 new_index(array.implied_dependencies.start)..new_index(array.implied_dependencies.end);

@@ -1,22 +1,23 @@
-//! What a job must know about the optional outputs of the predecessors that `--only` skips.
+//! What earlier runs tell about the local files that a job must not get.
 
 use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 use titan_config::as_text;
 
-/// The results of the last run of those predecessors. It is empty if they have left out nothing.
+/// The outputs that a job's predecessors have had in earlier runs, as far as they are optional.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct SkippedOutputs {
-    /// Globs for the local paths of the optional outputs.
+pub struct EarlierOutputs {
+    /// Globs for the local paths that the job gets only if a predecessor writes them: the outputs of jobs that may have
+    /// no tasks, and the optional outputs of the jobs that `--only` skips.
     #[serde(with = "as_text")]
     pub omitted_patterns: BTreeSet<Vec<u8>>,
-    /// The local paths of the outputs that were not left out.
+    /// The local paths that the skipped jobs wrote when they last ran.
     #[serde(with = "as_text")]
     pub written_paths: BTreeSet<Vec<u8>>,
 }
 
-impl SkippedOutputs {
+impl EarlierOutputs {
     pub fn is_empty(&self) -> bool {
         self.omitted_patterns.is_empty()
     }
