@@ -1,4 +1,4 @@
-//! What earlier runs tell about the local files that a job must not get.
+//! The local files that a job must not get, because they are from earlier runs.
 
 use std::collections::BTreeSet;
 
@@ -19,7 +19,7 @@ pub struct EarlierOutputs {
 
 impl EarlierOutputs {
     pub fn is_empty(&self) -> bool {
-        self.omitted_patterns.is_empty()
+        self.omitted_patterns.is_empty() && self.written_paths.is_empty()
     }
 
     /// Returns `true` if `path`, or a file inside it, was written.
