@@ -11,7 +11,8 @@
 //! - [`contents`]: hashes input files, and reads ranges of them for upload. `hash_cache`: keeps hashes between batches.
 //! - `part_list`: hashes and lists the parts of a signature.
 //! - [`digest`]: what `--reuse` compares of a file. [`named`]: observes the local files that a command names.
-//! - `version_index`: records which task wrote which version of each file.
+//! - `version_index`: records which task wrote which version of each file. `inode_index`: recognizes such a file under
+//!   another path.
 //! - [`view`]: selects the file versions that a task receives from the tasks that it depends on.
 //! - `version_file`: finds the local file that has such a version.
 //! - [`output_tree`]: presents a job's outputs to the axes that fan out over them.
@@ -33,6 +34,7 @@ mod error;
 mod git;
 pub(crate) mod hash_cache;
 pub mod implied_dirs;
+mod inode_index;
 pub mod listing;
 pub mod named;
 pub mod omitted;

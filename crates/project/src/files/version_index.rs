@@ -11,11 +11,9 @@ use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::iter;
 use std::ops::RangeInclusive;
-use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard};
 
-use titan_config::paths::resolve_path;
 use titan_manager::journal::{
     CommittedContent, CommittedFile, FileAttributes, OutputCaveat, OutputNote, OutputNoteKind, RecoveredState,
 };
@@ -25,6 +23,8 @@ use titan_proto::id::{JobId, TaskId};
 use titan_spec::order::{TaskOrder, TaskSet};
 use titan_spec::paths::task_path_of;
 use titan_spec::paths::{path_from_bytes, path_to_bytes};
+
+use super::inode_index::InodeIndex;
 
 const MIN_TASK_ID: TaskId = TaskId { job: JobId(0), index: 0 };
 const MAX_TASK_ID: TaskId = TaskId { job: JobId(u32::MAX), index: u32::MAX };
@@ -103,14 +103,6 @@ pub enum FileAuthor {
     Independent(TaskId),
     /// The file's content matches no commit of the batch.
     User,
-}
-
-/// Finds committed files by their device and inode numbers.
-#[derive(Debug, Default)]
-struct InodeIndex {
-    paths_by_inode: BTreeMap<(u64, u64), PathKey>,
-    /// Paths that were committed after the last lookup. Their inodes are read at the next one.
-    unindexed_paths: Vec<PathKey>,
 }
 
 impl SharedVersionIndex {
@@ -231,7 +223,7 @@ impl VersionIndex {
             if let Some(blob) = content.blob() {
                 let author = Some(task).filter(|_| !content.is_unchanged());
                 self.content_history.insert((PathKey::clone(&committed_path), blob, author));
-                self.inode_index.unindexed_paths.push(PathKey::clone(&committed_path));
+                self.inode_index.add(PathKey::clone(&committed_path));
             }
             let (path, location) = match original_paths.get(path) {
                 Some(original_path) => {
@@ -505,22 +497,5 @@ impl VersionIndex {
             .filter(|(_, path)| seen.insert(*path))
             .map(|(_, path)| path_from_bytes(path).to_owned())
             .collect()
-    }
-}
-
-impl InodeIndex {
-    /// Returns the committed path that refers to the same file as `path`. Files with several hard links are ignored.
-    ///
-    /// For example, `link/a` finds `out/a` if `link` is a symlink to `out`. On a case-insensitive file system, `Out/a`
-    /// finds it too.
-    fn find_alias(&mut self, root: &Path, path: &Path) -> Option<PathKey> {
-        let inode_at = |path: &[u8]| {
-            let metadata = resolve_path(root, path_from_bytes(path)).symlink_metadata().ok()?;
-            (metadata.nlink() == 1).then(|| (metadata.dev(), metadata.ino()))
-        };
-        let inode = inode_at(path_to_bytes(path))?;
-        self.paths_by_inode.extend(self.unindexed_paths.drain(..).filter_map(|path| Some((inode_at(&path)?, path))));
-        // Check the indexed path again, because inode numbers are reused after a file is replaced.
-        self.paths_by_inode.get(&inode).filter(|alias| inode_at(alias) == Some(inode)).cloned()
     }
 }
