@@ -197,6 +197,33 @@ fn files_of_rows_that_an_optional_axis_no_longer_finds_are_not_passed_on() {
 }
 
 #[test]
+fn output_of_a_cell_that_has_become_empty_is_not_passed_on() {
+    let writer = "name = 'w' | array = { row = { table = 's.csv' } } | outputs = [{ path = 'out/{o}.txt', optional = true }] \
+        | shell = 'mkdir -p out; touch out/{o}.txt'";
+    let reader = "name = 'r' | after = ['w'] | inputs = ['out'] | shell = 'echo $(ls out)'";
+    for mode in ALL_MODES {
+        let env = with_host(project("", &[writer, reader]));
+        env.write("out/notes.txt", "");
+        for (cell, expected) in [("b", "a.txt b.txt notes.txt"), ("", "a.txt notes.txt")] {
+            env.write("s.csv", format!("n,o\n1,a\n2,{cell}\n"));
+            for options in ["--reuse", "--only r"] {
+                assert_eq!(printed(&env, &format!("{mode} {options}")), expected, "{mode} {options}");
+            }
+        }
+    }
+}
+
+#[test]
+fn only_gets_the_outputs_of_a_job_with_an_optional_axis_that_has_partly_failed() {
+    let user = "name = 'use' | array = { s = { lines = 'out/*', from = 'search', optional = true } } \
+        | shell = 'test {s} = a && touch used/{s}' | outputs = ['used/{s}']";
+    let reader = "name = 'r' | after = ['use'] | inputs = ['used/*'] | shell = 'echo has $(ls used)'";
+    let env = project(HITS, &[SEARCH, user, reader]);
+    try_run(&env, "").assert_exit_code(1);
+    assert_eq!(printed(&env, "--only r"), "has a");
+}
+
+#[test]
 fn warning_names_each_job_that_got_an_old_file() {
     let readers = ["a", "b"].map(|name| format!("name = '{name}' | after = ['w'] | inputs = ['out'] | shell = 'true'"));
     let writer = "name = 'w' | array = { s = ['new'] } | outputs = ['out/{s}'] | shell = 'touch out/{s}'";

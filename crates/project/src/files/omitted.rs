@@ -1,7 +1,8 @@
 //! Keeps a task from reading old local files in place of the optional outputs that its predecessors have left out.
 //!
 //! A path is *hidden* from a task if an optional output of a predecessor covers it, and no predecessor has written it.
-//! So is an old output of a job with optional rows. Jobs that accumulate results are exempt.
+//! So is an old output whose row an optional axis no longer finds, or whose cell is now empty. Jobs that accumulate
+//! results are exempt.
 //!
 //! Paths are compared both as they are spelled and in canonical form, so a symlink does not reveal a hidden file.
 

@@ -8,8 +8,8 @@ use titan_config::as_text;
 /// The outputs that a job's predecessors have had in earlier runs, as far as they are optional.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EarlierOutputs {
-    /// Globs for the local paths that the job gets only if a predecessor writes them: the outputs of jobs that may have
-    /// no tasks, and the optional outputs of the jobs that `--only` skips.
+    /// Globs for the local paths that the job gets only if a predecessor writes them: the old outputs that no task may
+    /// declare in this run, and the optional outputs of the jobs that `--only` skips.
     #[serde(with = "as_text")]
     pub omitted_patterns: BTreeSet<Vec<u8>>,
     /// The local paths that the skipped jobs wrote when they last ran.

@@ -10,11 +10,12 @@ use titan_config::text::printable;
 use titan_proto::files::escape_glob;
 
 use super::last_run::LastRun;
+use super::path_shape::PathShape;
 use super::validate::reorder;
 use super::{BatchFile, JobEntry};
 use crate::batch::deferred::RowsError;
 use crate::batch::join::JoinError;
-use crate::batch::{Job, ReusePolicy};
+use crate::batch::{InputSpec, Job, JobValues, ReusePolicy};
 use crate::paths::PathError;
 pub use only::only;
 
@@ -59,7 +60,8 @@ impl Diagnostic for SelectError {
     }
 }
 
-/// Keeps the files that a job with optional rows has created in earlier runs from the jobs that wait for it.
+/// Keeps a job's files of earlier runs from the jobs that wait for it, if an optional axis or an empty cell may leave
+/// this run without a task that declares them.
 ///
 /// `created_paths` returns the local paths of those files. This must precede any selection.
 pub fn hide_outputs_of_absent_rows(file: &mut BatchFile, created_paths: &dyn Fn(&Job) -> BTreeSet<Vec<u8>>) {
@@ -71,11 +73,36 @@ pub fn hide_outputs_of_absent_rows(file: &mut BatchFile, created_paths: &dyn Fn(
         if job.has_files() {
             job.earlier_outputs.omitted_patterns.clone_from(&patterns);
         }
-        if job.values.has_optional_rows() && !job.accumulates {
-            patterns.extend(created_paths(job).iter().map(|path| escape_glob(path)));
+        let (has_optional_rows, skipped_shapes) = (job.values.has_optional_rows(), skipped_output_shapes(job));
+        if !job.accumulates && (has_optional_rows || !skipped_shapes.is_empty()) {
+            for path in created_paths(job) {
+                let shape = PathShape::new(&path);
+                if has_optional_rows || skipped_shapes.iter().any(|output| output.likely_overlaps(&shape)) {
+                    patterns.insert(escape_glob(&path));
+                }
+            }
         }
         patterns_by_job.push(patterns);
     }
+}
+
+/// Returns the shapes of the optional outputs that an empty cell may skip. Those that are also inputs do not count.
+fn skipped_output_shapes(job: &Job) -> Vec<PathShape> {
+    let mut shapes = Vec::new();
+    for output in job.outputs.iter().filter(|output| output.is_optional && output.has_placeholders()) {
+        let is_input = job.inputs.iter().filter_map(InputSpec::path).any(|input| input.template == output.template);
+        let may_be_skipped = match &job.values {
+            JobValues::Array(array) => (0..array.count() as u32).any(|index| {
+                let paths = output.expand_checked(&array.values(index), u64::from(index) + 1);
+                paths.is_ok_and(|paths| paths.is_empty())
+            }),
+            _ => true,
+        };
+        if may_be_skipped && !is_input {
+            shapes.push(PathShape::of_template(output, job));
+        }
+    }
+    shapes
 }
 
 /// Returns the last run of a job, if it is known and complete.

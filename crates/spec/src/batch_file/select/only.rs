@@ -72,15 +72,22 @@ impl Selector<'_> {
 
     /// Adds what the predecessors of `job` that do not run have left out, and written, when they last ran.
     fn earlier_outputs(&self, job: JobId) -> EarlierOutputs {
-        let mut outputs = self.entry(job).job.earlier_outputs.clone();
+        let mut created_patterns = self.entry(job).job.earlier_outputs.omitted_patterns.clone();
+        let mut outputs = EarlierOutputs::default();
         let ancestors = self.order.ancestors(job).keys();
         let has_optional_outputs = |job: &JobId| self.entry(*job).job.outputs.iter().any(|output| output.is_optional);
-        if outputs.is_empty() && !ancestors.clone().any(has_optional_outputs) {
+        if created_patterns.is_empty() && !ancestors.clone().any(has_optional_outputs) {
             return outputs;
         }
         for upstream in ancestors.filter(|upstream| !self.is_whole(**upstream)) {
             let entry = self.entry(*upstream);
-            let mut run = (self.last_runs)(&entry.job).unwrap_or_default();
+            let Some(mut run) = (self.last_runs)(&entry.job) else {
+                // Without a complete run, the job's current outputs cannot be distinguished from older ones.
+                if entry.job.has_output_files() {
+                    created_patterns.clear();
+                }
+                continue;
+            };
             if self.selected.contains_key(upstream) {
                 for index in 0..entry.array().count() as u32 {
                     run.outputs_by_row.remove(&entry.task_values_and_number(index).0);
@@ -94,6 +101,7 @@ impl Selector<'_> {
                 }
             }
         }
+        outputs.omitted_patterns.append(&mut created_patterns);
         outputs
     }
 
