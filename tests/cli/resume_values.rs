@@ -8,7 +8,9 @@ use std::fs;
 use std::io::{PipeWriter, Write as _, pipe};
 
 use rustix::process::Signal;
+use titan_manager::ManagerRecord;
 use titan_manager::journal::JournalEntry;
+use titan_tests::budget::BudgetPermit;
 use titan_tests::test_env::batches::{
     blocking_map_script, count_journal_entries, count_tasks_in_state, exec_command, kill_titan, latest_batch_dir,
     latest_batch_id, read_stdout, spawn_titan, task_start_counts, task_states, wait_for_printed_tasks,
@@ -263,6 +265,51 @@ fn interrupted_pipe_is_incomplete_even_if_the_signal_is_handled_late() {
     titan.wait().assert_exit_code(130).assert_stderr_contains("Titan read 2 lines, ending with '2'");
     assert_eq!(task_states(&env).len(), 2, "a partial line must not become a task");
     env.wait_for_cleanup();
+}
+
+#[test]
+fn end_of_pipe_after_signal_does_not_finish_batch() {
+    let env = TestEnv::new();
+    let library = env.build_preload_library(STALL_SOURCE);
+    let script = format!("env LD_PRELOAD={} $titan map -v true", library.display());
+    let (mut titan, mut writer) = spawn_with_stdin_pipe(&env, &script);
+    writer.write_all(b"1\n").unwrap();
+    titan.wait_for_stderr(" on localhost: done");
+    titan.send_signal(Signal::USR2);
+    wait_until(WAIT_TIMEOUT, "titan has stalled", || env.path("stalled").exists());
+    titan.send_signal(Signal::INT);
+    drop(writer);
+    let output = titan.wait().assert_exit_code(130);
+    output.assert_stderr_contains("stopping; press Ctrl-C again");
+    output.assert_stderr_contains("Titan read 1 line, ending with '1'");
+    let is_closure =
+        |entry: &JournalEntry| matches!(entry, JournalEntry::Manager { record: ManagerRecord::JobClosed { .. }, .. });
+    assert_eq!(count_journal_entries(&env, is_closure), 0, "the batch must still expect values");
+    env.wait_for_cleanup();
+}
+
+#[test]
+fn detached_start_is_interrupted_while_it_reads_a_pipe() {
+    let _permit = BudgetPermit::acquire(1);
+    for is_writer_killed in [true, false] {
+        let env = TestEnv::new();
+        env.write_cluster("[[host]]\ncommand = ['sh']\n");
+        let (mut titan, mut writer) = spawn_with_stdin_pipe(&env, "$titan map --detach --cluster c.toml -k echo");
+        writer.write_all(b"1\nhal").unwrap();
+        wait_until(WAIT_TIMEOUT, "titan is reading the pipe", || {
+            env.run_titan("logs").stdout_text().contains("STARTED")
+                && fs::read(latest_batch_dir(&env).join("input.part")).unwrap() == b"1\nhal"
+        });
+        titan.send_signal(Signal::INT);
+        if is_writer_killed {
+            drop(writer);
+        }
+        let output = titan.wait().assert_exit_code(130);
+        output.assert_stderr_contains("Titan read 1 line, ending with '1'").assert_stderr_contains(" --detach ");
+        env.run_sh("echo half | $titan resume --detach -a -").assert_exit_code(0);
+        assert_eq!(env.run_sh("$titan attach").assert_exit_code(0).stdout_text(), "1\nhalf\n");
+        env.wait_for_cleanup();
+    }
 }
 
 #[test]

@@ -122,7 +122,7 @@ impl FinalReport<'_> {
         let completed = completion.map_or(self.summary.tally.completed_count, |completion| completion.completed);
         let total_count =
             completion.map_or(completed, |completion| completion.completed + completion.failed + completion.cancelled);
-        let incomplete_input = self.seal_incomplete_input();
+        let incomplete_input = self.presenter.seal_incomplete_input("resume");
         // Ctrl-C also kills the program that writes the values, so their end may have been read before the signal.
         let total = if self.run_report.has_open_jobs || incomplete_input.is_some() {
             "?".to_owned()
@@ -158,7 +158,7 @@ impl FinalReport<'_> {
         // Unless the input was truncated, the error is in the saved data, so more input would not help.
         let is_truncated = saved_pipe.is_some_and(SavedPipe::is_truncated);
         let IncompleteInputNotice { message, hint } =
-            self.seal_incomplete_input().filter(|_| is_truncated).unwrap_or_else(|| {
+            self.presenter.seal_incomplete_input("resume").filter(|_| is_truncated).unwrap_or_else(|| {
                 // Values from a pipe are saved with the batch, so the user cannot correct them and resume.
                 let fix = match saved_pipe {
                     Some(pipe) if pipe.is_split() => {
@@ -220,11 +220,6 @@ impl FinalReport<'_> {
         let bash_hint = batch.jobs.iter().find_map(|job| scripts::suggest_bash(batch, job, &lines.join("\n")));
         lines.extend(bash_hint.map(|hint| format!("  hint: {hint}")));
         progress.print_always(&lines.join("\n"));
-    }
-
-    /// If the values saved from a pipe may be incomplete, stops saving more and returns a notice on how to continue.
-    fn seal_incomplete_input(&self) -> Option<IncompleteInputNotice> {
-        self.presenter.directory.saved_pipe()?.seal_incomplete_input(&self.presenter.format_command("resume"))
     }
 
     fn resume_hint(&self) -> String {

@@ -22,13 +22,14 @@ use titan_engine::sinks::ResultReporter;
 use titan_engine::summary::RunSummary;
 use titan_engine::tally::BatchTally;
 use titan_engine::tasks::spec::PreparedTasks;
-use titan_lifecycle::{BatchRun, LifecycleError, MessageLevel, OpenBatch, Presenter, RunMode};
+use titan_lifecycle::{BatchRun, LifecycleError, LifecycleStep, MessageLevel, OpenBatch, Presenter, RunMode};
 use titan_manager::TaskCounts;
 use titan_manager::journal::RecoveredState;
 use titan_spec::batch::{Batch, BatchKind};
 use titan_store::StoredBatch;
 use titan_store::detached::DetachRecord;
 use titan_store::dir::BatchDir;
+use titan_store::saved_pipe::IncompleteInputNotice;
 use titan_store::transfer_progress::TransferProgress;
 
 use crate::output::reporter::TaskReporter;
@@ -75,8 +76,17 @@ async fn run_with_presenter(open_batch: &mut OpenBatch) -> Result<u8, LifecycleE
         }),
     };
     let result = result.or_else(|error| match error {
-        LifecycleError::Interrupted { .. } => {
-            presenter.progress.print_info(&error.to_string());
+        LifecycleError::Interrupted { step, .. } => {
+            let incomplete_input = match step {
+                LifecycleStep::StartDetached => presenter.seal_incomplete_input("resume --detach"),
+                LifecycleStep::InstallVenv | LifecycleStep::Plan | LifecycleStep::Detach => None,
+            };
+            presenter.progress.print_info(&match incomplete_input {
+                Some(IncompleteInputNotice { message, hint }) => {
+                    format!("interrupted before any task started; {message}; {hint}")
+                }
+                None => error.to_string(),
+            });
             Ok(error.exit_code())
         }
         _ => Err(error),
@@ -133,6 +143,11 @@ impl<'a> TerminalPresenter<'a> {
     /// Formats a `titan` command line for this batch.
     fn format_command(&self, subcommand: &str) -> String {
         self.stored_batch.command(subcommand)
+    }
+
+    /// If the values saved from a pipe may be incomplete, stops saving more and returns a notice on how to continue.
+    fn seal_incomplete_input(&self, resume_subcommand: &str) -> Option<IncompleteInputNotice> {
+        self.directory.saved_pipe()?.seal_incomplete_input(&self.format_command(resume_subcommand))
     }
 }
 

@@ -8,7 +8,7 @@ use titan_config::values::ignore_warnings;
 use titan_config::values::split::InputChunk;
 use titan_manager::journal::JournalEntry;
 use titan_manager::{JobSpec, ManagerRecord};
-use titan_proto::id::{JobId, TaskId};
+use titan_proto::id::JobId;
 use titan_spec::batch::{BatchKind, JobValues, ValueLists};
 use titan_spec::order::TaskOrder;
 use titan_store::saved_pipe::SavedPipe;
@@ -29,13 +29,7 @@ impl PreparedBatch<'_> {
         self.start_epoch().await?;
         let journal = self.directory.journal();
         for (job, source) in self.value_sources {
-            let mut task_count = self.recovered.count_tasks_with_values(job);
-            for values in source.skip_journaled(self.recovered.fingerprints(job))? {
-                let values = values?;
-                feed::check_task(task_count, &values)?;
-                journal.append([JournalEntry::ValuesRead { task: TaskId { job, index: task_count }, values }], None);
-                task_count += 1;
-            }
+            let task_count = feed::journal_all(job, source, &self.recovered, self.directory).await?;
             let records = [ManagerRecord::JobGrown { job, task_count }, ManagerRecord::JobClosed { job }];
             journal.append(records.map(|record| JournalEntry::Manager { record, at_ms: now_ms() }), None);
         }

@@ -4,6 +4,7 @@
 use std::sync::Arc;
 
 use titan_config::Diagnostic;
+use titan_config::Error;
 use titan_config::text::truncate_chars;
 use titan_config::values::ValuesError;
 use titan_config::values::combine::ValueRows;
@@ -12,7 +13,7 @@ use titan_manager::journal::{JournalEntry, RecoveredState};
 use titan_proto::id::{JobId, TaskId};
 use titan_store::dir::BatchDir;
 use titan_store::journal::BatchJournal;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, oneshot};
 
 use super::command::CommandTasks;
 use super::rows::{FanOutError, NewRows};
@@ -108,6 +109,36 @@ pub(crate) fn spawn(
     directory.system().spawn_thread("values", Box::pin(future))
 }
 
+/// Appends the remaining values of a job to the journal without creating tasks, and returns the job's number of tasks.
+///
+/// A thread reads the values, because a pipe may block indefinitely, and the caller must still react to signals.
+pub(crate) async fn journal_all(
+    job: JobId,
+    source: ValueFeedSource,
+    recovered: &RecoveredState,
+    directory: &BatchDir,
+) -> Result<u32, Error> {
+    let journal = directory.journal().clone();
+    let fingerprints = recovered.fingerprints(job).to_vec();
+    let mut task_count = recovered.count_tasks_with_values(job);
+    let append_values = move || -> Result<u32, FeedError> {
+        for values in source.skip_journaled(&fingerprints)? {
+            let values = values?;
+            check_task(task_count, &values)?;
+            journal.append([JournalEntry::ValuesRead { task: TaskId { job, index: task_count }, values }], None);
+            task_count += 1;
+        }
+        Ok(task_count)
+    };
+    let (sender, receiver) = oneshot::channel();
+    let future = async move {
+        // Sending fails only if the caller was interrupted.
+        let _ = sender.send(append_values());
+    };
+    directory.system().spawn_thread("values", Box::pin(future))?;
+    Ok(receiver.await.map_err(Error::local)??)
+}
+
 /// Spawns a thread that counts `rows`. It reports nothing if a row is invalid.
 pub(crate) fn spawn_counter(
     rows: ValueRows,
@@ -135,7 +166,7 @@ impl ValueFeedSource {
     }
 
     /// Returns the values that follow those in the journal, which `fingerprints` identify.
-    pub(crate) fn skip_journaled(self, fingerprints: &[ValuesFingerprint]) -> Result<ValueRows, FeedError> {
+    fn skip_journaled(self, fingerprints: &[ValuesFingerprint]) -> Result<ValueRows, FeedError> {
         match self {
             Self::Closed => Ok(Box::new(std::iter::empty())),
             Self::Continued(values) => Ok(values),
@@ -145,7 +176,7 @@ impl ValueFeedSource {
 }
 
 /// Checks that a task with this index and these values is within the limits.
-pub(crate) fn check_task(index: u32, values: &[Vec<u8>]) -> Result<(), FeedError> {
+pub(super) fn check_task(index: u32, values: &[Vec<u8>]) -> Result<(), FeedError> {
     if index >= MAX_TASKS {
         return Err(FeedError::TooManyTasks);
     }

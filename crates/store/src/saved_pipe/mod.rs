@@ -291,18 +291,24 @@ impl SavedPipe {
             }
         };
         let is_regular_file = source.metadata().is_ok_and(|metadata| metadata.is_file());
-        // Report the end of the input right away, unless a pipe's last line is unterminated. Such a line may have been
-        // cut off by a signal and must not become a task, so readers see the end only after the grace period below.
-        if is_regular_file || last_byte.is_none_or(|last_byte| self.0.framing.is_complete_after(last_byte)) {
-            self.set_end_reason(end_reason.clone());
-        }
         if !is_regular_file {
+            // After a signal, readers never see the end of a pipe. Otherwise the batch could finish successfully before
+            // its event loop has handled the signal.
+            if shutdown::signal_received() {
+                return;
+            }
+            // An unterminated last line may have been cut off by a signal that is yet to arrive, and must not become a
+            // task. Readers then see the end only after the grace period.
+            if last_byte.is_none_or(|last_byte| self.0.framing.is_complete_after(last_byte)) {
+                self.set_end_reason(end_reason.clone());
+            }
             thread::sleep(SIGNAL_GRACE_PERIOD);
+            if shutdown::signal_received() {
+                return;
+            }
         }
-        if is_regular_file || !shutdown::signal_received() {
-            self.set_end_reason(end_reason);
-            self.mark_complete();
-        }
+        self.set_end_reason(end_reason);
+        self.mark_complete();
     }
 
     fn set_end_reason(&self, end_reason: InputEndReason) {
