@@ -4,6 +4,7 @@
 
 use std::fs;
 use std::io::Write as _;
+use std::time::{Duration, Instant};
 
 use rustix::process::Signal;
 use titan_tests::budget::BudgetPermit;
@@ -137,6 +138,21 @@ fn detach_waits_for_eof_on_input_pipe() {
     process.send_signal(Signal::INT);
     process.wait().assert_exit_code(130).assert_stderr_contains("resume with: titan resume --detach");
     assert!(env.run_sh("$titan status").assert_exit_code(0).stdout_text().contains("INTERRUPTED"));
+}
+
+#[test]
+fn background_batch_leaves_time_for_a_forwarded_signal_after_its_pipe_ends() {
+    const SIGNAL_GRACE_PERIOD: Duration = Duration::from_millis(250);
+    let env = TestEnv::new();
+    let (reader, mut writer) = std::io::pipe().unwrap();
+    let process = TestProcess::spawn(exec_command(&env, "$titan map --detach true").stdin(reader));
+    writer.write_all(b"1\n").unwrap();
+    wait_until(WAIT_TIMEOUT, "the task is done", || env.run_titan("export").stdout_text().contains("COMPLETED"));
+    let closed_at = Instant::now();
+    drop(writer);
+    process.wait().assert_exit_code(0);
+    assert!(closed_at.elapsed() >= SIGNAL_GRACE_PERIOD, "the batch finished before Ctrl-C could have reached it");
+    env.wait_for_cleanup();
 }
 
 #[test]

@@ -31,7 +31,7 @@ use titan_store::detached::DetachRecord;
 use titan_store::host_status::HostStatus;
 use titan_store::progress::{BatchProgress, WorkerProgress};
 use titan_store::saved_pipe::SavedPipe;
-use titan_store::shutdown::ShutdownReason;
+use titan_store::shutdown::{self, ShutdownReason};
 use titan_store::{BatchStore, StoredBatch};
 
 use crate::exit::{self, CliError};
@@ -344,6 +344,7 @@ pub(crate) fn detach_from_terminal(batch_path: &Path, has_printed: bool) -> Resu
             |file_name| OpenOptions::new().append(true).create(true).mode(0o600).open(batch_path.join(file_name));
         let stdout_file = open(STDOUT_FILE)?;
         let stderr_file = open(STDERR_FILE)?;
+        shutdown::expect_forwarded_signals();
         // This fails only if the process is already a session leader, which is fine.
         let _ = rustix::process::setsid();
         if io::stdin().is_terminal() {

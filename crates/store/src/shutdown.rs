@@ -10,6 +10,8 @@ use tokio::sync::mpsc;
 
 /// Set once this process has received a termination signal.
 static SIGNAL_RECEIVED: LazyLock<Arc<AtomicBool>> = LazyLock::new(Arc::default);
+/// Set if the terminal's signals reach this process only through another one.
+static SIGNALS_ARE_FORWARDED: AtomicBool = AtomicBool::new(false);
 
 /// Returns the flag that the handler of a termination signal must set.
 pub fn signal_flag() -> Arc<AtomicBool> {
@@ -23,6 +25,16 @@ pub fn signal_flag() -> Arc<AtomicBool> {
 pub fn signal_received() -> bool {
     titan_platform::signals::deliver_pending();
     SIGNAL_RECEIVED.load(Ordering::SeqCst)
+}
+
+/// Records that this process is leaving the terminal's process group, and that another one forwards its signals.
+pub fn expect_forwarded_signals() {
+    SIGNALS_ARE_FORWARDED.store(true, Ordering::SeqCst);
+}
+
+/// Returns `true` if a signal reaches this process later than it reaches the writer of an input pipe.
+pub(crate) fn signals_are_forwarded() -> bool {
+    SIGNALS_ARE_FORWARDED.load(Ordering::SeqCst)
 }
 
 /// The reason for stopping a batch early: a signal or an event within the process.

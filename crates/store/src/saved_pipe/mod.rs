@@ -297,9 +297,10 @@ impl SavedPipe {
             if shutdown::signal_received() {
                 return;
             }
-            // An unterminated last line may have been cut off by a signal that is yet to arrive, and must not become a
-            // task. Readers then see the end only after the grace period.
-            if last_byte.is_none_or(|last_byte| self.0.framing.is_complete_after(last_byte)) {
+            // A signal may be yet to arrive if it is forwarded, or if it seems to have cut off the last line. Readers
+            // then see the end only after the grace period.
+            let has_whole_last_line = last_byte.is_none_or(|last_byte| self.0.framing.is_complete_after(last_byte));
+            if has_whole_last_line && !shutdown::signals_are_forwarded() {
                 self.set_end_reason(end_reason.clone());
             }
             thread::sleep(SIGNAL_GRACE_PERIOD);
