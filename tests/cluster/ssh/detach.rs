@@ -4,7 +4,9 @@
 use std::time::Duration;
 
 use titan_tests::program;
-use titan_tests::test_cluster::{BLOCK_UNTIL_FINISH, BLOCKING_SCRIPT, ClusterFileBuilder, SIGKILL_CLEANUP_TIMEOUT};
+use titan_tests::test_cluster::{
+    BLOCK_UNTIL_FINISH, BLOCKING_SCRIPT, ClusterFileBuilder, NO_BURSTS, SIGKILL_CLEANUP_TIMEOUT,
+};
 use titan_tests::test_env::ProcessOutput;
 
 use super::{NO_FAULTS, run_titan, start_cluster, wait_for_running_tasks};
@@ -110,8 +112,8 @@ fn deep_zoom_image_matches_local_render_after_host_loss() {
 fn assert_matches_local_render_after_host_loss(render_args: &[&str], [local_file, remote_file]: [&str; 2]) {
     let Some(cluster) = start_cluster(2) else { return };
     run_titan(&cluster, &[render_args, &["-o", local_file]].concat()).assert_exit_code(0);
-    let cluster_path =
-        cluster.write_cluster_file(&ClusterFileBuilder::with_hosts(&HOSTS, BLOCK_UNTIL_FINISH).short_lease());
+    let faults = format!("{NO_BURSTS},{BLOCK_UNTIL_FINISH}");
+    let cluster_path = cluster.write_cluster_file(&ClusterFileBuilder::with_hosts(&HOSTS, &faults).short_lease());
     run_titan(
         &cluster,
         &[render_args, &["--cluster", cluster_path.to_str().unwrap(), "--detach", "-o", remote_file]].concat(),

@@ -13,7 +13,8 @@ use super::{
 };
 use titan_tests::test_cluster::daemons::{SERVE_PATTERN, SUPERVISE_PATTERN};
 use titan_tests::test_cluster::{
-    BLOCK_UNTIL_FINISH, BLOCKING_SCRIPT, ClusterFileBuilder, SIGKILL_CLEANUP_TIMEOUT, TestCluster, reference_image,
+    BLOCK_UNTIL_FINISH, BLOCKING_SCRIPT, ClusterFileBuilder, NO_BURSTS, SIGKILL_CLEANUP_TIMEOUT, TestCluster,
+    reference_image,
 };
 use titan_tests::test_env::{ProcessOutput, TestProcess, WAIT_TIMEOUT, parse_report_data};
 use titan_tests::testbed::{TestHost, Testbed, wait_until};
@@ -57,9 +58,8 @@ impl<'a> DetachedBatch<'a> {
     /// Like [`start`](Self::start), but with a custom lease duration.
     fn start_with_lease(cluster: &'a TestCluster, workload: Workload, lease: &str) -> Self {
         // The injected fault blocks the later tiles of an image until `unblock_tasks` creates `/etc/ssh/finish`.
-        let cluster_file =
-            ClusterFileBuilder::with_hosts(&HOSTS, &format!("block:{NON_BLOCKING_TASK_COUNT}..:/etc/ssh/finish"))
-                .scheduler_setting("speculate = 'off'");
+        let faults = format!("{NO_BURSTS},block:{NON_BLOCKING_TASK_COUNT}..:/etc/ssh/finish");
+        let cluster_file = ClusterFileBuilder::with_hosts(&HOSTS, &faults).scheduler_setting("speculate = 'off'");
         let cluster_path = cluster.write_cluster_file(&cluster_file);
         let image_path = cluster.unique_work_path("png");
         let values: Vec<String> = (1..=TASK_COUNT).map(|value| value.to_string()).collect();

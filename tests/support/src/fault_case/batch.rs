@@ -4,7 +4,7 @@
 //! a gate file. The kernel workload renders the reference image, and its tiles block on the same file.
 
 use super::FaultCase;
-use crate::test_cluster::{TestCluster, reference_image};
+use crate::test_cluster::{NO_BURSTS, TestCluster, reference_image};
 use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::fs;
@@ -44,9 +44,8 @@ pub struct TestBatch {
 
 impl TestBatch {
     pub(super) fn new(cluster: &TestCluster, case: &FaultCase, workload: TestWorkload) -> Self {
-        // Make the agents block each tile from number `UNBLOCKED_TASK_COUNT` on, until the gate file exists. Also
-        // slow the tiles down, because an agent starts very fast ones in bursts that exceed its slots.
-        let agent_faults = format!("slow:1,block:{UNBLOCKED_TASK_COUNT}..:{TEST_FILES_DIR}/go");
+        // Make the agents block each tile from number `UNBLOCKED_TASK_COUNT` on, until the gate file exists.
+        let agent_faults = format!("{NO_BURSTS},block:{UNBLOCKED_TASK_COUNT}..:{TEST_FILES_DIR}/go");
         let cluster_file = case.timeouts.apply((case.create_cluster_file)(cluster, &agent_faults));
         let cluster_file_path = cluster.write_cluster_file(&cluster_file);
         let results_path = cluster.unique_work_path("out");

@@ -39,6 +39,9 @@ pub const SIGKILL_CLEANUP_TIMEOUT: Duration = Duration::from_secs(30);
 pub const BLOCK_FOREVER: &str = "block-after:2";
 /// Like [`BLOCK_FOREVER`], but only until [`TestCluster::unblock_tasks`] or [`BatchProcess::finish`] is called.
 pub const BLOCK_UNTIL_FINISH: &str = "block-after:2:/etc/ssh/finish";
+/// Value for `TITAN_TEST_FAULTS` that a test needs if it counts running tiles. An agent starts very fast tiles in
+/// bursts that exceed its slots.
+pub const NO_BURSTS: &str = "slow:1";
 /// Shell script that blocks until [`TestCluster::unblock_tasks`] is called.
 pub const BLOCKING_SCRIPT: &str = "until test -e /etc/ssh/finish; do sleep 0.1; done";
 
