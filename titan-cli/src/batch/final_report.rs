@@ -157,8 +157,9 @@ impl FinalReport<'_> {
         let saved_pipe = self.presenter.directory.saved_pipe();
         // Unless the input was truncated, the error is in the saved data, so more input would not help.
         let is_truncated = saved_pipe.is_some_and(SavedPipe::is_truncated);
-        let IncompleteInputNotice { message, hint } =
-            self.presenter.seal_incomplete_input("resume").filter(|_| is_truncated).unwrap_or_else(|| {
+        let IncompleteInputNotice { message, hint } = match self.presenter.seal_incomplete_input("resume") {
+            Some(notice) if is_truncated => notice,
+            _ => {
                 // Values from a pipe are saved with the batch, so the user cannot correct them and resume.
                 let fix = match saved_pipe {
                     Some(pipe) if pipe.is_split() => {
@@ -172,7 +173,8 @@ impl FinalReport<'_> {
                     self.presenter.format_command("cancel")
                 );
                 IncompleteInputNotice { message: printable(reason), hint }
-            });
+            }
+        };
         self.presenter.progress.print_always(&format!("error: some tasks were not run: {message}\n  hint: {hint}"));
     }
 
