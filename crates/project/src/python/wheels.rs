@@ -25,8 +25,9 @@ pub(super) async fn unpack(context: &BuildContext<'_>, resolution: &Resolution) 
     if !pylock_path.is_symlink() {
         fs_err::os::unix::fs::symlink("/dev/stdin", &pylock_path)?;
     }
+    // The files are modified afterwards, so they must not be links to those in uv's cache and the user's environments.
     let install_command = context
-        .uv_with_private_indexes(&["pip", "install", "--link-mode", "hardlink", "-r"])
+        .uv_with_private_indexes(&["pip", "install", "--link-mode", "copy", "-r"])
         .arg(pylock_path)
         .stdin(&resolution.pylock)
         .target_python(target);
