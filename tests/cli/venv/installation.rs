@@ -156,3 +156,34 @@ fn index_password_is_used_but_never_shown_or_stored() {
         assert_eq!(leaks.stdout_text(), "", "{requirements}");
     }
 }
+
+#[test]
+fn files_of_local_venv_and_uv_cache_keep_their_modification_times() {
+    let Some(env) = env_with_package_index() else { return };
+    let (_server, address) = serve_index(&env, None);
+    env.write("uv.toml", "link-mode = 'hardlink'\npython-downloads = 'never'");
+    env.write("requirements.txt", format!("-i http://{address}/\ngreet"));
+    env.write_cluster("[[host]]\nname = 'alpha'\ncommand = ['env', 'PATH=/usr/bin:/bin', 'sh']");
+    env.run_sh(&format!("{SET_SYSTEM_PATH}; uv venv && uv pip install -r requirements.txt")).assert_exit_code(0);
+    assert_eq!(run_task(&env, "greet").assert_exit_code(0).stdout_text(), "greet 2\n");
+    let backdated_files = env.run_sh("find .venv $(uv cache dir) -name greet.py ! -newer ../build.py");
+    assert_eq!(backdated_files.assert_exit_code(0).stdout_text(), "");
+}
+
+#[test]
+fn directory_package_of_pylock_follows_its_marker_and_subdirectory() {
+    let Some(env) = env_with_package_index() else { return };
+    env.write("libs/tool/pyproject.toml", format!("{UV_BUILD_SYSTEM}[project]\nname = 'tool'\nversion = '1'"));
+    env.write("libs/tool/src/tool/__init__.py", "");
+    for (marker, directory, exit_code) in [
+        ("sys_platform == 'linux'", "path = 'libs/tool'", 0),
+        ("sys_platform == 'darwin'", "path = 'libs/tool'", 1),
+        ("'dev' in dependency_groups", "path = '../missing'", 1),
+        ("'main' in dependency_groups", "path = 'libs', subdirectory = 'tool'", 0),
+    ] {
+        let header = "lock-version = '1.0'\ncreated-by = 'hand'\ndefault-groups = ['main']";
+        let package = format!("[[packages]]\nname = 'tool'\nmarker = \"{marker}\"\ndirectory = {{ {directory} }}");
+        env.write("pylock.toml", format!("{header}\n{package}"));
+        run_task(&env, "python -c 'import tool'").assert_exit_code(exit_code);
+    }
+}

@@ -191,8 +191,8 @@ impl PythonDependencies {
             return Ok(self);
         }
         let lock = read_toml(&path)?;
-        let paths = pylock::local_package_dirs(&lock).chain([PYLOCK_TOML]);
-        let files = hash_files(&self.dependency_dir, paths.map(PathBuf::from).collect())?;
+        let package_dirs = get_array(&lock, "packages").iter().filter_map(pylock::package_dir);
+        let files = hash_files(&self.dependency_dir, package_dirs.chain([PYLOCK_TOML.into()]).collect())?;
         if let Some(versions) = parse_requires_python(get_str(&lock, "requires-python"), PYLOCK_TOML)? {
             let project_versions = self.requires_python.iter().flat_map(|versions| versions.iter());
             self.requires_python = Some(project_versions.chain(versions.iter()).cloned().collect());

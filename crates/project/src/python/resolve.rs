@@ -12,6 +12,7 @@ use toml::{Table, Value};
 use super::BuildContext;
 use super::dependencies::UV_LOCK;
 use super::foreign_lock::ForeignLock;
+use super::pylock::selected_package_dirs;
 use super::pyproject::{default_groups, get, get_str, normalized_name};
 use super::uv::UvCommand;
 
@@ -52,11 +53,11 @@ pub(super) async fn resolve(context: &BuildContext<'_>) -> Result<Resolution, Er
 async fn resolve_with_fallbacks(context: &BuildContext<'_>) -> Result<Resolution, Error> {
     let dependencies = context.dependencies;
     if let Some(Value::Table(pylock)) = &dependencies.pylock {
-        return resolution_from_pylock(context, pylock.clone());
+        return resolution_from_pylock(context, pylock.clone()).await;
     }
     let command = resolve_all_command(context, EDITABLE_REQUIREMENT)?;
     if dependencies.uv_input_files == [UV_LOCK] {
-        return parse_resolution(context, &command.run().await?);
+        return parse_resolution(context, &command.run().await?).await;
     }
     // A build backend may read the requirements from other files, and uv's cache misses changes to those. Try
     // `--refresh` first, which fails when offline.
@@ -64,17 +65,17 @@ async fn resolve_with_fallbacks(context: &BuildContext<'_>) -> Result<Resolution
         && get(&dependencies.pyproject, "project.dependencies").is_none()
         && let Ok(stdout) = command.clone().arg("--refresh").run_with_backend_fallback().await
     {
-        return parse_resolution(context, &stdout);
+        return parse_resolution(context, &stdout).await;
     }
     let error = match command.run_with_backend_fallback().await {
-        Ok(stdout) => return parse_resolution(context, &stdout),
+        Ok(stdout) => return parse_resolution(context, &stdout).await,
         Err(error) => error,
     };
     // Build backends need not implement the `build_editable` hook.
     if error.problem.contains("build_editable")
         && let Ok(stdout) = resolve_all_command(context, NON_EDITABLE_REQUIREMENT)?.run_with_backend_fallback().await
     {
-        return parse_resolution(context, &stdout);
+        return parse_resolution(context, &stdout).await;
     }
     // Fall back to only the requirements in `pyproject.toml` and `requirements.txt`, if there are any, so that a stale
     // Poetry or Pipenv lock file or a broken `setup.py` is not fatal. Do not fall back after a network error, because
@@ -87,7 +88,7 @@ async fn resolve_with_fallbacks(context: &BuildContext<'_>) -> Result<Resolution
         let file_names = dependencies.uv_input_files.join(" and ");
         let hint = foreign_lock_hint.map(|hint| format!("; {hint}")).unwrap_or_default();
         (context.warn)(&format!("using only the requirements in {file_names}, because {}{hint}", error.problem));
-        return parse_resolution(context, &stdout);
+        return parse_resolution(context, &stdout).await;
     }
     let combined_files_hint =
         (dependencies.uv_input_files.len() > 1 && error.problem.contains("No solution")).then(|| {
@@ -103,7 +104,7 @@ async fn resolve_with_fallbacks(context: &BuildContext<'_>) -> Result<Resolution
 /// resolve the dependencies from its cache.
 pub(super) async fn find_local_package_dirs_offline(context: &BuildContext<'_>) -> Option<Vec<PathBuf>> {
     let stdout = resolve_all_command(context, EDITABLE_REQUIREMENT).ok()?.arg("--offline").run().await.ok()?;
-    Some(parse_resolution(context, &stdout).ok()?.local_package_dirs)
+    Some(parse_resolution(context, &stdout).await.ok()?.local_package_dirs)
 }
 
 /// Returns the command that resolves only the *input files*, which uv reads directly: `pyproject.toml` and
@@ -169,13 +170,13 @@ fn relative_path_base_dir(context: &BuildContext<'_>) -> io::Result<PathBuf> {
     })
 }
 
-fn parse_resolution(context: &BuildContext<'_>, stdout: &str) -> Result<Resolution, Error> {
+async fn parse_resolution(context: &BuildContext<'_>, stdout: &str) -> Result<Resolution, Error> {
     let parse_error =
         |error: toml::de::Error| Error::local(format!("cannot parse the output of uv: {}", error.message()));
-    resolution_from_pylock(context, stdout.parse().map_err(parse_error)?)
+    resolution_from_pylock(context, stdout.parse().map_err(parse_error)?).await
 }
 
-fn resolution_from_pylock(context: &BuildContext<'_>, mut pylock: Table) -> Result<Resolution, Error> {
+async fn resolution_from_pylock(context: &BuildContext<'_>, mut pylock: Table) -> Result<Resolution, Error> {
     let dependencies = context.dependencies;
     let base_dir = &relative_path_base_dir(context)?;
     // uv checks this requirement against the local interpreter, even if it installs for a host with another version.
@@ -185,11 +186,11 @@ fn resolution_from_pylock(context: &BuildContext<'_>, mut pylock: Table) -> Resu
     }
     let mut local_package_dirs: Vec<_> =
         dependencies.is_installable_package.then(|| dependencies.dependency_dir.clone()).into_iter().collect();
+    for path in selected_package_dirs(context, &pylock).await? {
+        local_package_dirs.push(fs::canonicalize(base_dir.join(path))?);
+    }
     let mut refers_to_local_files = false;
     if let Some(packages) = pylock.entry("packages").or_insert(Value::Array(Vec::new())).as_array_mut() {
-        for path in packages.iter().filter_map(|package| get_str(package, "directory.path")) {
-            local_package_dirs.push(fs::canonicalize(base_dir.join(path))?);
-        }
         // Drop the local packages. Also drop a package with the project's own name, which appears if a dependency
         // requires a published release of the project.
         let project_name =

@@ -3,7 +3,7 @@
 use std::ffi::{OsStr, OsString};
 use std::io::{Seek, Write};
 use std::path::Path;
-use std::process::Stdio;
+use std::process::{Output, Stdio};
 use std::{env, io};
 
 use titan_config::Error;
@@ -99,6 +99,11 @@ impl<'a> UvCommand<'a> {
 
     /// Runs the command and returns its stdout.
     pub(super) async fn run(&self) -> Result<String, Error> {
+        Ok(String::from_utf8_lossy(&self.output().await?.stdout).into_owned())
+    }
+
+    /// Runs the command, and returns its output if it succeeds.
+    pub(super) async fn output(&self) -> Result<Output, Error> {
         let mut uv = Command::new("uv");
         uv.args(&self.args).args(["--color", "never", "--no-progress"]).current_dir(self.working_dir);
         if let Some(python) = &self.local_python {
@@ -115,10 +120,10 @@ impl<'a> UvCommand<'a> {
                 .with_hint("install it, for example with 'pipx install uv'"),
             _ => Error::local(format!("cannot run uv: {error}")),
         })?;
-        match output.status.success() {
-            true => Ok(String::from_utf8_lossy(&output.stdout).into_owned()),
-            false => Err(Error::usage(format!("uv failed: {}", condense_stderr(&visible_text(&output.stderr))))),
+        if !output.status.success() {
+            return Err(Error::usage(format!("uv failed: {}", condense_stderr(&visible_text(&output.stderr)))));
         }
+        Ok(output)
     }
 }
 
