@@ -14,8 +14,8 @@
 //! 3. Resources: [`gpu`] (GPU detection and assignment) and `capacity` (limits on concurrent tasks).
 //! 4. [`files`] (inputs and outputs of commands), [`executable_cache`] (agent binaries) and `slot_pool` (one thread per
 //!    slot).
-//! 5. `scratch` (the scratch directory), `venv` (Python environments) and [`results`] (data that the manager has not
-//!    acknowledged).
+//! 5. `scratch` (the scratch directory), `environment` (Python and conda environments) and [`results`] (data that the
+//!    manager has not acknowledged).
 //! 6. The executors: `kernel_executor` runs kernels, and `process` runs commands. `attempt_events` has their reports.
 //! 7. [`mod@serve`]: the entry point and the event loop, which connects the state machine to a manager.
 
@@ -27,6 +27,7 @@ mod attempt_events;
 mod capacity;
 pub mod core;
 mod env_vars;
+mod environment;
 pub mod executable_cache;
 pub mod files;
 pub mod gpu;
@@ -40,7 +41,6 @@ mod scratch;
 pub mod serve;
 mod slot_pool;
 mod suspension;
-mod venv;
 mod version;
 
 pub use kernel_executor::PRECOMPUTED_VARIABLE;

@@ -17,7 +17,11 @@ pub const SETUP_STATUS_CHECK: &[u8] = b"\ncase $? in 0) ;; *) exit ;; esac\n";
 pub const SETUP_DIR_ENV: &str = "TITAN_SETUP_DIR";
 /// Environment variable that points a setup script to the job's Python environment.
 pub const VENV_DIR_ENV: &str = "TITAN_VENV";
-/// Environment variable with the path of the task's copy of the project. Set for jobs with a Python environment.
+/// Environment variable that points a setup script to the job's conda environment.
+pub const CONDA_DIR_ENV: &str = "TITAN_CONDA";
+/// The file in a conda environment that a setup script sources to activate the environment.
+pub const CONDA_ACTIVATION_FILE: &str = ".titan-activate";
+/// Environment variable with the path of the task's copy of the project. Set for jobs with an environment.
 pub const PROJECT_DIR_ENV: &str = "TITAN_PROJECT_DIR";
 /// Environment variable that sets where an agent creates task directories. It may start with `~/`.
 pub const SCRATCH_DIR_ENV: &str = "TITAN_SCRATCH";
@@ -80,9 +84,9 @@ pub struct CommandJob {
     /// Set if the user's project directory is copied to the host for the tasks. Only the project files that a task
     /// creates or modifies are sent back.
     pub project: Option<ProjectId>,
-    /// Identifies the job's Python environment, if any, by the hash of its dependency files. The environment is already
-    /// installed on the host.
-    pub venv: Option<BlobId>,
+    /// Identifies the job's environment, which is already installed on the host: a Python virtual environment, a conda
+    /// environment, or both. Conda environments exist since version 11.
+    pub environment: Option<BlobId>,
     /// Working directory of the tasks.
     pub workdir: TaskWorkdir,
     /// Maximum run time of a task, or 0 for no limit.

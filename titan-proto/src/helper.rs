@@ -1,4 +1,4 @@
-//! One-off requests to a host that need no session: installing Python environments, and downloading retained files
+//! One-off requests to a host that need no session: installing environments, and downloading retained files
 //! (files that a task wrote, but that stayed on the host).
 //!
 //! The agent binary serves this protocol when it is started with [`HELPER_MODE_ARG`]. Each message is length-prefixed.
@@ -35,15 +35,19 @@ pub enum HelperRequest {
     DownloadRetained { retention_key: u64, task: TaskId, attempt: AttemptId },
     /// Lists the Python interpreters that are available after running `setup`, the host's setup script. Answered by
     /// [`HelperReply::Pythons`].
-    FindPythons { setup: Option<String> },
+    FindPythons {
+        setup: Option<String>,
+        /// The ID of the installed conda environment on which the next virtual environment is based. If that has an
+        /// interpreter, no other is listed.
+        conda: Option<BlobId>,
+    },
     /// Opens and locks a virtual environment. Answered by [`HelperReply::Done`] if the environment is cached, and by
     /// [`HelperReply::VenvMissing`] otherwise.
     OpenVenv {
-        /// Identifies the environment by the hash of its dependency files.
-        key: BlobId,
+        /// The hash of the dependency files.
+        id: BlobId,
         python: Python,
-        /// Names of the hosts whose agents will look up the environment on this machine.
-        host_names: Vec<String>,
+        links: EnvironmentLinks,
     },
     /// Installs packages into the open environment, using the host's `uv`. `lockfile` is the content of a
     /// `pylock.toml`. Answered by [`HelperReply::Done`].
@@ -51,19 +55,73 @@ pub enum HelperRequest {
     /// Unpacks a *package archive*, which consists of [`ARCHIVE_SITE_DIR`] and [`ARCHIVE_PREFIX_DIR`], for the open
     /// environment. Answered by [`HelperReply::Requests`] until the host's cache has the blob, then by
     /// [`HelperReply::Done`].
-    UnpackBlob {
-        blob: BlobId,
-        size_bytes: u64,
-        /// The name under which the cache finds an earlier version.
-        name: Vec<u8>,
-    },
+    UnpackBlob(NamedBlob),
     /// Adds the unpacked files to the open environment, and makes the environment available to tasks. Answered by
     /// [`HelperReply::Done`].
-    ///
-    /// Agents of Titan 0.3.0 reject this request if the environment was already cached.
     FinishVenv,
     /// The answer to the oldest unanswered request of [`HelperReply::Requests`].
     BlobReply { encoding: BlobEncoding, data: Bytes },
+    /// Answered by [`HelperReply::Platform`].
+    DescribePlatform,
+    /// Opens and locks a conda environment. Answered by [`HelperReply::Done`] if the environment is cached, and by
+    /// [`HelperReply::CondaMissing`] otherwise.
+    OpenConda {
+        /// The hash of the packages and variables.
+        id: BlobId,
+        setup: Option<String>,
+        links: EnvironmentLinks,
+    },
+    /// Adds files for the open conda environment to the host's cache. Answered by [`HelperReply::Requests`] until the
+    /// cache has all of them, then by [`HelperReply::Done`].
+    CacheBlobs(Vec<NamedBlob>),
+    /// Downloads those packages that are not cached, if the host can. `micromamba` is the cached executable. Answered by
+    /// [`HelperReply::MissingBlobs`].
+    DownloadConda { micromamba: BlobId, packages: Vec<CondaPackage> },
+    /// Installs the packages of [`Self::DownloadConda`], and makes the environment available to tasks. Answered by
+    /// [`HelperReply::Done`].
+    FinishConda { variables: Vec<(String, String)> },
+}
+
+/// The names by which agents find an environment.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct EnvironmentLinks {
+    /// The value of [`crate::command::CommandJob::environment`].
+    pub key: BlobId,
+    /// Names of the hosts whose agents will look up the environment on this machine.
+    pub host_names: Vec<String>,
+}
+
+/// A file for a host's blob cache.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NamedBlob {
+    pub blob: BlobId,
+    pub size_bytes: u64,
+    /// The name under which the cache finds an earlier version. Empty if such a version is of no use.
+    pub name: Vec<u8>,
+}
+
+/// The archive of a conda package.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CondaPackage {
+    /// `NAME-VERSION-BUILD`, followed by `.conda` or `.tar.bz2`.
+    pub file_name: String,
+    /// `None` if the host must not try to download the package.
+    pub url: Option<String>,
+    pub blob: BlobId,
+    pub size_bytes: u64,
+}
+
+/// The properties of a host that decide which conda packages it can run.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct HostPlatform {
+    /// The output of `uname -s`.
+    pub system: String,
+    /// The output of `uname -m`.
+    pub machine: String,
+    /// The major and minor version of the kernel.
+    pub kernel_version: [u32; 2],
+    /// The minor version of glibc, or `None` for another C library.
+    pub glibc_minor: Option<u32>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -91,6 +149,11 @@ pub enum HelperReply {
     },
     /// The host needs these parts of a blob. It sends nothing more until all have been answered.
     Requests(Vec<BlobRequest>),
+    Platform(HostPlatform),
+    /// The environment is not cached, so its packages must be installed.
+    CondaMissing,
+    /// The packages that the host has neither cached nor downloaded.
+    MissingBlobs(Vec<BlobId>),
 }
 
 /// A Python interpreter on a host.

@@ -308,7 +308,8 @@ pub fn blob_path(dir: &Path, id: BlobId) -> PathBuf {
     dir.join(&name[..2]).join(name)
 }
 
-pub(crate) fn parse_blob_id(name: &[u8]) -> Option<BlobId> {
+/// Parses 64 hexadecimal digits.
+pub fn parse_blob_id(name: &[u8]) -> Option<BlobId> {
     let text = std::str::from_utf8(name).ok().filter(|text| text.len() == 64)?;
     let mut id = [0; 32];
     for (index, byte) in id.iter_mut().enumerate() {

@@ -1,4 +1,4 @@
-//! The host cache: a private directory that stores agent executables, input files and Python environments across
+//! The host cache: a private directory that stores agent executables, input files and environments across
 //! batches.
 
 use std::fs::{self, Metadata, Permissions};
@@ -11,10 +11,10 @@ use titan_platform::{directories, executable};
 
 use crate::private_dir;
 
-/// The subdirectory with the Python environments.
-pub const VENVS_DIR: &str = "venvs";
-/// A file that marks a Python environment as complete. Its modification time records the last use.
-pub const VENV_COMPLETE_MARKER: &str = ".titan-complete";
+/// The subdirectory with the Python and conda environments.
+pub const ENVIRONMENTS_DIR: &str = "venvs";
+/// A file that marks an environment as complete. Its modification time records the last use.
+pub const COMPLETE_MARKER: &str = ".titan-complete";
 
 /// A cached file or directory that nothing is using.
 #[derive(Debug)]

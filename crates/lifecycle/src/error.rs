@@ -74,7 +74,7 @@ pub enum LifecycleError {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LifecycleStep {
     /// Installing the batch's Python environment.
-    InstallVenv,
+    InstallEnvironments,
     /// Deciding which tasks to reuse.
     Plan,
     /// Starting a new batch on its hosts.
@@ -86,7 +86,7 @@ pub enum LifecycleStep {
 impl LifecycleStep {
     fn interruption_message(self, batch: &StoredBatch) -> String {
         match self {
-            Self::InstallVenv => "interrupted while installing the Python environment".to_owned(),
+            Self::InstallEnvironments => "interrupted while installing the environment".to_owned(),
             Self::Plan => "interrupted before any task started".to_owned(),
             Self::StartDetached => {
                 format!("interrupted before any task started; start the batch with: {}", batch.command("detach"))

@@ -35,8 +35,8 @@ pub(crate) fn take_initial_snapshot(
 ) -> Result<Option<InputSnapshot>, LifecycleError> {
     // For backward compatibility, a missing shared input (`titan map --base`) fails the tasks rather than the whole
     // batch.
-    let is_required =
-        matches!(batch.kind, BatchKind::File(_)) || batch.jobs.iter().any(|job| job.sync.is_some() || job.has_venv);
+    let is_required = matches!(batch.kind, BatchKind::File(_))
+        || batch.jobs.iter().any(|job| job.sync.is_some() || job.has_environment());
     match InputSnapshot::is_needed(batch).then(|| take_snapshot(batch, directory, frontend)) {
         Some(Err(error)) if is_required => {
             directory.discard();

@@ -12,6 +12,7 @@ use titan_engine::run::{EngineOptions, PreparedBatch};
 use titan_engine::summary::{DeliverySummary, RunSummary};
 use titan_engine::tally::files::FileSummary;
 use titan_manager::journal::RecoveredState;
+use titan_project::environment::InstallReporter;
 use titan_project::reuse::ReuseCache;
 use titan_spec::batch::Batch;
 use titan_store::detached::DetachRecord;
@@ -165,7 +166,7 @@ impl BatchRun<'_> {
         finalizer.finalize(run_report, presenter).await
     }
 
-    /// Installs the Python environment, if the batch has one, and applies the plan of a new batch with `--reuse`. A new
+    /// Installs the environments of the jobs, and applies the plan of a new batch with `--reuse`. A new
     /// batch is discarded if that fails.
     pub(crate) async fn set_up(
         &mut self,
@@ -175,7 +176,7 @@ impl BatchRun<'_> {
     ) -> Result<(), LifecycleError> {
         let result = match self.mode {
             RunMode::Download(_) => Ok(()),
-            _ => self.install_venv_and_plan(is_detached, presenter, shutdown).await,
+            _ => self.install_and_plan(is_detached, presenter, shutdown).await,
         };
         if result.is_err() && matches!(self.mode, RunMode::New) {
             self.prepared.directory().discard();
@@ -183,7 +184,7 @@ impl BatchRun<'_> {
         result
     }
 
-    async fn install_venv_and_plan(
+    async fn install_and_plan(
         &mut self,
         is_detached: bool,
         presenter: &dyn Presenter,
@@ -193,8 +194,8 @@ impl BatchRun<'_> {
         let on_warning = |message: &str| presenter.show(MessageLevel::Warning, message);
         tokio::select! {
             biased;
-            result = self.prepared.install_venv(&on_info, &on_warning) => result?,
-            reason = shutdown.next() => return Err(self.handle.interrupted_error(LifecycleStep::InstallVenv, reason)),
+            result = self.prepared.install_environments(InstallReporter { progress: &on_info, warn: &on_warning }) => result?,
+            reason = shutdown.next() => return Err(self.handle.interrupted_error(LifecycleStep::InstallEnvironments, reason)),
         }
         if !self.prepared.reuse().is_enabled() || !self.prepared.is_new() {
             return Ok(());

@@ -1,5 +1,6 @@
 //! Creates a new batch.
 
+use std::collections::BTreeSet;
 use std::hash::{BuildHasher, RandomState};
 use std::path::Path;
 use std::sync::Arc;
@@ -9,7 +10,8 @@ use titan_engine::run::plan::{Plan, PlanOptions};
 use titan_engine::run::{EngineOptions, PreparedBatch};
 use titan_engine::runtime::block_on;
 use titan_manager::journal::RecoveredState;
-use titan_project::python::PythonDependencies;
+use titan_project::environment::conda::CondaRequest;
+use titan_project::environment::python::PythonDependencies;
 use titan_spec::batch::Batch;
 use titan_store::BatchStore;
 use titan_store::specification::{BatchHeader, BatchSpecification};
@@ -90,13 +92,19 @@ impl NewBatch {
 pub fn check(batch: &Batch, options: &StartOptions<'_>, frontend: &dyn Frontend) -> Result<(), Error> {
     inspect(batch, &BatchStore::locate(options.batch_dir)?, options, frontend)?;
     inputs::describe_without_snapshot(batch, frontend);
-    // The other warnings about the Python environment come from the hosts, while they install it.
-    if batch.jobs.iter().any(|job| job.has_venv) {
-        let warning = PythonDependencies::read(&batch.root)
-            .map_or_else(|error| Some(error.problem), |dependencies| dependencies.unsupported_file_warning());
-        if let Some(warning) = warning {
-            frontend.notice(batch, &format!("warning: {warning}"));
+    // Other problems with an environment show only while it is installed.
+    let mut warnings = BTreeSet::new();
+    for job in &batch.jobs {
+        warnings.extend(CondaRequest::for_job(&batch.root, job).err().map(|error| error.to_string()));
+        if job.has_venv {
+            warnings.extend(
+                PythonDependencies::for_job(&batch.root, job)
+                    .map_or_else(|error| Some(error.problem), |dependencies| dependencies.unsupported_file_warning()),
+            );
         }
+    }
+    for warning in warnings {
+        frontend.notice(batch, &format!("warning: {warning}"));
     }
     if let Some(note) = scripts::describe_ignored_errors(batch) {
         frontend.notice(batch, &note);

@@ -133,6 +133,9 @@ pub struct JobSpec {
     /// Set if the cores, the memory or the timeout can differ between tasks or attempts.
     #[serde(skip)]
     pub row_limits: Option<SharedRowLimits>,
+    /// The hosts that could not install the job's environment, each with the reason.
+    #[serde(skip)]
+    pub excluded_hosts: BTreeMap<HostId, String>,
     /// Policy for rerunning a task whose previous attempt may still be running.
     pub rerun: RerunPolicy,
     /// Tasks with a higher priority are scheduled first.
@@ -179,6 +182,7 @@ impl JobSpec {
             slot_memory_bytes: 0,
             request: ResourceRequest::default(),
             row_limits: None,
+            excluded_hosts: BTreeMap::new(),
             rerun: RerunPolicy::Anytime,
             priority: 0,
             expected_duration: None,

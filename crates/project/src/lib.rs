@@ -4,7 +4,7 @@
 //!
 //! - [`files`]: lists a task's inputs, and tracks the file versions that each task wrote.
 //! - [`snapshot`]: records the shared inputs when a batch starts.
-//! - [`python`]: installs the project's Python environment on the hosts.
+//! - [`environment`]: installs the jobs' Python and conda environments on the hosts.
 //! - [`commit`]: moves outputs into the project.
 //! - [`fetch`]: downloads the files that hosts have retained.
 //! - [`report`]: lists the outputs that may differ from those of running the tasks locally.
@@ -31,7 +31,8 @@
 //!   platform, so they must not replace the project's own.
 //! - A file is replaced by an atomic exchange, which is rolled back if the old file has been edited.
 //! - Changes that are not downloaded are retained in the host's cache, for `titan fetch`.
-//! - `titan fetch` and `--venv` contact a host without a manager, by running the agent in a request-reply mode.
+//! - `titan fetch` and the installation of environments contact a host without a manager, by running the agent in a
+//!   request-reply mode.
 //! - Hosts cache a Python environment by the hash of its dependency files. Each batch adds a *project layer*: editable
 //!   installs of the project's own packages, which are built locally and redirected to the task directory. Editing the
 //!   project therefore reinstalls no dependency and affects no running batch. The signature by which `--reuse` recognizes
@@ -46,9 +47,9 @@
 
 mod checksummed;
 pub mod commit;
+pub mod environment;
 pub mod fetch;
 pub mod files;
-pub mod python;
 pub mod report;
 pub mod reuse;
 pub mod snapshot;

@@ -3,15 +3,14 @@
 //! Retained files and stored results are not caches, because they may be the only copies.
 
 use std::fs::File;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::Duration;
 
 use titan_blobs::unused::UnusedBlobs;
-use titan_fs::cache::{self, CacheEntry, VENV_COMPLETE_MARKER, VENVS_DIR};
+use titan_fs::cache::{self, CacheEntry, ENVIRONMENTS_DIR};
 
 use super::pool::WorkspacePool;
-use super::project_cache;
-use super::walk::walk;
+use super::{environment_cache, project_cache};
 use crate::executable_cache;
 use crate::in_use_marker::CacheUsers;
 
@@ -28,7 +27,7 @@ enum CacheKind<'p> {
     Projects,
     Blobs,
     Agents,
-    Venvs,
+    Environments,
 }
 
 /// The entries of a cache that may be evicted, least recently used first.
@@ -51,13 +50,13 @@ impl<'p> Cache<'p> {
         caches.extend(in_each(project_cache::CACHE_SUBDIR).map(of_kind(CacheKind::Projects)));
         caches.extend(store_dirs.into_iter().map(of_kind(CacheKind::Blobs)));
         caches.extend(cache_dirs.iter().cloned().map(of_kind(CacheKind::Agents)));
-        caches.extend(in_each(VENVS_DIR).map(of_kind(CacheKind::Venvs)));
+        caches.extend(in_each(ENVIRONMENTS_DIR).map(of_kind(CacheKind::Environments)));
         caches
     }
 
     /// Lists the entries that nothing is using.
     ///
-    /// A batch installs its agent and its Python environment before it starts, and cannot do so again. They therefore
+    /// A batch installs its agent and its environments before it starts, and cannot do so again. They therefore
     /// count as unused only if they were idle for `min_idle_time` before any of the running agents started.
     pub(super) fn list_unused(&self, min_idle_time: Duration) -> UnusedEntries {
         let users = CacheUsers::read();
@@ -71,8 +70,10 @@ impl<'p> Cache<'p> {
             }
             // Another agent may run on another machine, where this one cannot see which executable it uses.
             CacheKind::Agents if users.count <= 1 => (executable_cache::list_unused(&self.dir, min_idle_time), None),
-            CacheKind::Venvs if !users.has_old_release => (list_unused_venvs(&self.dir, min_idle_time), None),
-            CacheKind::Agents | CacheKind::Venvs => (Vec::new(), None),
+            CacheKind::Environments if !users.has_old_release => {
+                (environment_cache::list_unused(&self.dir, min_idle_time), None)
+            }
+            CacheKind::Agents | CacheKind::Environments => (Vec::new(), None),
         };
         entries.sort_by_key(|entry| std::cmp::Reverse(entry.idle_time));
         UnusedEntries { entries, _lock: lock }
@@ -85,33 +86,8 @@ impl<'p> Cache<'p> {
             CacheKind::Projects => project_cache::remove(&entry.path),
             CacheKind::Blobs => cache::force_remove(&entry.path),
             CacheKind::Agents => executable_cache::remove(&entry.path),
-            CacheKind::Venvs => remove_venv(entry),
+            CacheKind::Environments => environment_cache::remove(entry),
         }
         entry.path.symlink_metadata().is_err()
-    }
-}
-
-fn venv_idle_time(venv: &Path) -> Option<Duration> {
-    let metadata = venv.join(VENV_COMPLETE_MARKER).metadata().or_else(|_| venv.metadata());
-    metadata.ok().map(|metadata| cache::age(&metadata))
-}
-
-fn list_unused_venvs(venvs_dir: &Path, min_idle_time: Duration) -> Vec<CacheEntry> {
-    let to_entry = |path: PathBuf| {
-        let idle_time = venv_idle_time(&path).filter(|idle_time| *idle_time > min_idle_time)?;
-        let mut size_bytes = 0;
-        walk(&path, |_, metadata| size_bytes += metadata.len());
-        Some(CacheEntry { path, size_bytes, idle_time })
-    };
-    cache::dir_entries(venvs_dir).filter(|path| !path.is_symlink() && path.is_dir()).filter_map(to_entry).collect()
-}
-
-/// Removes a Python environment, unless it is being installed or was used since it was listed.
-fn remove_venv(entry: &CacheEntry) {
-    let Ok(install_lock) = File::create(entry.path.with_added_extension("lock")) else { return };
-    if install_lock.try_lock().is_ok() && venv_idle_time(&entry.path) >= Some(entry.idle_time) {
-        // The marker goes first, so that a half-deleted environment does not count as complete.
-        cache::force_remove(&entry.path.join(VENV_COMPLETE_MARKER));
-        cache::force_remove(&entry.path);
     }
 }

@@ -40,7 +40,7 @@ const MAX_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const CHECK_TIME_ALLOWANCE: Duration = Duration::from_secs(2);
 const CHECK_TIME_SHARE: f64 = 0.05;
 
-/// How long executables and Python environments must have been idle to be evicted for headroom, and after a failure.
+/// How long executables and environments must have been idle to be evicted for headroom, and after a failure.
 const MIN_IDLE_TIME_FOR_HEADROOM: Duration = Duration::from_hours(24);
 const MIN_IDLE_TIME_AFTER_FAILURE: Duration = Duration::from_hours(1);
 

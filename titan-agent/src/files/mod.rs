@@ -14,6 +14,7 @@
 //! - `output_cache` adds the outputs that other tasks will read to the blob store.
 //! - `retained` stores the files that tasks wrote but the manager did not download.
 //! - `build_caches` sends the changes in directories such as `target/` to the manager, for use by dependent tasks.
+//! - `environment_cache` limits the age and size of the Python and conda environments.
 //! - [`eviction`] frees disk space at the expense of the `caches`.
 //! - `walk` lists a directory tree.
 //!
@@ -23,6 +24,7 @@ pub(crate) mod build_caches;
 mod caches;
 pub(crate) mod changes;
 pub(crate) mod collect;
+pub(crate) mod environment_cache;
 pub mod eviction;
 mod fetch;
 pub(crate) mod materialize;

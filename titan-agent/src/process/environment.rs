@@ -9,13 +9,13 @@ use std::ffi::{CStr, CString, OsStr, OsString};
 use std::os::unix::ffi::OsStrExt;
 use std::sync::{Arc, OnceLock};
 
-use titan_proto::command::{SETUP_DIR_ENV, VENV_DIR_ENV};
+use titan_proto::command::{CONDA_DIR_ENV, SETUP_DIR_ENV, VENV_DIR_ENV};
 
 use crate::env_vars;
 
 /// Variables that tasks never inherit. Some configure the agent. The others describe the enclosing task when Titan
 /// itself is run from inside a task.
-const NON_INHERITED_VARS: [&str; 11] = [
+const NON_INHERITED_VARS: [&str; 12] = [
     env_vars::LIFELINE_FD,
     titan_faults::VARIABLE,
     env_vars::SCRATCH_ID,
@@ -27,6 +27,7 @@ const NON_INHERITED_VARS: [&str; 11] = [
     SETUP_FILE_ENV,
     SETUP_DIR_ENV,
     VENV_DIR_ENV,
+    CONDA_DIR_ENV,
 ];
 
 /// Environment variable with the path of the file to which a setup script writes its final environment.

@@ -143,7 +143,7 @@ fn start_command(
     let host = &attempt.host;
     let disk_space = host.disk_space.prepare_start(&host.scratch.evictor, attempt.task, &mut attempt.inputs);
     let attempt = &*attempt;
-    if attempt.job.spec.venv.is_some() {
+    if attempt.job.spec.environment.is_some() {
         environment.set(
             PROJECT_DIR_ENV,
             std::path::absolute(working_dir.as_deref().unwrap_or(Path::new("."))).unwrap_or_default(),

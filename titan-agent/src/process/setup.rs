@@ -15,7 +15,7 @@ use titan_fs::cache;
 use titan_platform::errors::is_resource_shortage;
 use titan_platform::spawn::{ProgramSpec, Redirect, SpawnedProcess};
 use titan_platform::sync::lock;
-use titan_proto::command::{PROJECT_DIR_ENV, SETUP_DIR_ENV, SETUP_STATUS_CHECK, VENV_DIR_ENV};
+use titan_proto::command::{PROJECT_DIR_ENV, SETUP_DIR_ENV, SETUP_STATUS_CHECK};
 use titan_proto::message::{AttemptOutcome, FailureCause};
 use titan_proto::terminal::last_visible_lines;
 
@@ -28,7 +28,6 @@ use crate::files::materialize::MaterializeError;
 use crate::files::pool::total_bytes;
 use crate::files::workspace::TaskWorkspace;
 use crate::poll::wait_readable;
-use crate::venv;
 
 /// Maximum run time of a setup script.
 const SETUP_TIMEOUT: Duration = Duration::from_secs(600);
@@ -126,17 +125,17 @@ fn run_script(
     let stderr = create_private_file(&stderr_path).map_err(to_start_error)?;
     let stderr_reader = stderr.try_clone().map_err(to_start_error)?;
     let mut environment = attempt.setup_environment(&env_dump_path)?;
-    if let Some(venv_key) = attempt.job.spec.venv {
-        let missing_venv_detail =
-            ": the Python environment is not installed, because the host was unavailable when the batch started";
-        environment.set(
-            VENV_DIR_ENV,
-            venv::find(venv_key, &attempt.host.name).ok_or_else(|| setup_failure(attempt, missing_venv_detail))?,
-        );
+    if let Some(key) = attempt.job.spec.environment {
+        let missing_detail =
+            ": the job's environment is not installed, because the host was unavailable when the batch started";
+        let directories = crate::environment::find(key, &attempt.host.name);
+        for (variable, directory) in directories.ok_or_else(|| setup_failure(attempt, missing_detail))? {
+            environment.set(variable, directory);
+        }
     }
     if attempt.job.spec.copies_inputs_for_setup {
         let inputs_dir = copy_inputs(attempt)?;
-        if attempt.job.spec.venv.is_some() {
+        if attempt.job.spec.environment.is_some() {
             environment.set(PROJECT_DIR_ENV, &inputs_dir);
         }
         environment.set(SETUP_DIR_ENV, inputs_dir);

@@ -1,34 +1,41 @@
 //! The agent's helper mode, which answers [`titan_proto::helper`] requests on stdin and stdout until stdin is closed.
 //!
-//! The requests either install Python environments, or list and download *retained* files: files that tasks wrote, but
-//! that stayed on the host.
+//! The requests either install environments, or list and download *retained* files: files that tasks wrote, but that
+//! stayed on the host.
 
-use std::fs::File;
+use std::collections::BTreeSet;
 use std::io::{self, BufWriter, Read, Write};
 use std::path::PathBuf;
 use std::sync::Arc;
 
 use titan_blobs::download::{BlobDownloader, DownloadEvent};
+use titan_blobs::pins::BlobPin;
 use titan_blobs::{archive, store};
+use titan_fs::cache;
 use titan_proto::files::BlobId;
-use titan_proto::helper::{self, BlobEncoding, HelperReply, HelperRequest};
+use titan_proto::helper::{self, BlobEncoding, HelperReply, HelperRequest, NamedBlob};
 use titan_proto::{codec, compression};
 
+use crate::environment::conda::{self, CondaInstaller};
+use crate::environment::venv::VenvInstaller;
 use crate::files::eviction::{CacheEvictor, DownloadReclaimer};
 use crate::files::retained::{self, AttemptKey};
 use crate::scratch::ScratchDirs;
-use crate::venv::VenvInstaller;
 
 const MAX_ATTEMPTS_PER_REPLY: usize = 10_000;
 const MAX_REQUEST_BYTES: u64 = 256 << 10;
 /// The disk space that is freed for packages whose size is unknown.
 const ASSUMED_VENV_BYTES: u64 = 1 << 30;
+/// The disk space that is freed for each byte of a compressed conda package.
+const CONDA_EXPANSION_FACTOR: u64 = 5;
 
 pub(super) fn serve() -> io::Result<()> {
     let mut input = io::stdin().lock();
     let mut output = BufWriter::with_capacity(64 << 10, io::stdout().lock());
-    let mut installer = VenvInstaller::default();
+    let mut venv = VenvInstaller::default();
+    let mut conda = CondaInstaller::default();
     let evictor = Arc::new(CacheEvictor::new(Vec::new()));
+    let mut conda_blobs = PinnedCache::default();
     while let Some(request) = read_request(&mut input)? {
         let mut send = |reply: HelperReply| write_reply(&mut output, &reply);
         let final_reply = match request {
@@ -51,73 +58,115 @@ pub(super) fn serve() -> io::Result<()> {
                     .try_for_each(|directory| archive::pack_all(&directory, &mut send_data))
                     .map(|()| HelperReply::Done)
             }
-            HelperRequest::FindPythons { setup } => installer.find_pythons(setup).map(HelperReply::Pythons),
-            HelperRequest::OpenVenv { key, python, host_names } => {
-                match installer.open(key, &python, host_names.clone()) {
-                    Err(_) if evictor.keep_headroom(0) => installer.open(key, &python, host_names),
-                    result => result,
-                }
-            }
+            HelperRequest::FindPythons { setup, conda } => venv.find_pythons(setup, conda).map(HelperReply::Pythons),
+            HelperRequest::OpenVenv { id, python, links } => match venv.open(id, &python, links.clone()) {
+                Err(_) if evictor.keep_headroom(0) => venv.open(id, &python, links),
+                result => result,
+            },
             HelperRequest::InstallLocked { lockfile } => {
                 evictor.keep_headroom(ASSUMED_VENV_BYTES);
-                installer.install_from_lockfile(&lockfile).map(|()| HelperReply::Done)
+                venv.install_from_lockfile(&lockfile).map(|()| HelperReply::Done)
             }
-            HelperRequest::UnpackBlob { blob, size_bytes, name } => installer
-                .fallback_store_dir()
-                .and_then(|dir| download_blob(&mut input, &mut output, dir, (blob, size_bytes), &name, &evictor))
-                .and_then(|archive| installer.unpack(archive))
-                .map(|()| HelperReply::Done),
+            HelperRequest::UnpackBlob(archive) => venv.fallback_store_dir().and_then(|dir| {
+                let mut blobs = PinnedCache::new(dir, &evictor);
+                blobs.download(&mut input, &mut output, std::slice::from_ref(&archive))?;
+                evictor.keep_headroom(archive.size_bytes);
+                venv.unpack(store::open_blob(&blobs.downloader.store_dirs(), archive.blob)?)?;
+                Ok(HelperReply::Done)
+            }),
             HelperRequest::BlobReply { .. } => Err(io::ErrorKind::InvalidData.into()),
-            HelperRequest::FinishVenv => installer.finish().map(|()| HelperReply::Done),
+            HelperRequest::FinishVenv => venv.finish().map(|()| HelperReply::Done),
+            HelperRequest::DescribePlatform => conda::describe_platform().map(HelperReply::Platform),
+            HelperRequest::OpenConda { id, setup, links } => {
+                // Holding two locks could deadlock with another batch.
+                venv = VenvInstaller::default();
+                evictor.keep_headroom(0);
+                cache::create_subdirectory("blobs").and_then(|dir| {
+                    conda_blobs = PinnedCache::new(dir, &evictor);
+                    conda.open(id, setup, links)
+                })
+            }
+            HelperRequest::CacheBlobs(blobs) => {
+                conda_blobs.download(&mut input, &mut output, &blobs).map(|()| HelperReply::Done)
+            }
+            HelperRequest::DownloadConda { micromamba, packages } => {
+                let sizes: Vec<_> = packages.iter().map(|package| (package.blob, package.size_bytes)).collect();
+                let total_bytes: u64 = sizes.iter().map(|(_, size_bytes)| size_bytes).sum();
+                conda_blobs.pin(sizes).and_then(|uncached| {
+                    evictor.keep_headroom(total_bytes * CONDA_EXPANSION_FACTOR);
+                    let store_dirs = conda_blobs.downloader.store_dirs();
+                    conda.download(micromamba, packages, uncached, &store_dirs).map(HelperReply::MissingBlobs)
+                })
+            }
+            HelperRequest::FinishConda { variables } => {
+                conda.finish(&variables, &conda_blobs.downloader.store_dirs()).map(|()| HelperReply::Done)
+            }
         };
+        if final_reply.is_err() {
+            conda.abandon();
+        }
         write_reply(&mut output, &final_reply.unwrap_or_else(|error| HelperReply::Failed(error.to_string())))?;
         output.flush()?;
     }
     Ok(())
 }
 
-/// Requests whatever the host's cache lacks of a blob, and opens the blob.
-fn download_blob(
-    input: &mut impl Read,
-    output: &mut impl Write,
-    fallback_store_dir: PathBuf,
-    (blob, size_bytes): (BlobId, u64),
-    name: &[u8],
-    evictor: &Arc<CacheEvictor>,
-) -> io::Result<File> {
-    let store_dirs = store::persistent_dir().into_iter().chain([fallback_store_dir]).collect();
-    let mut downloader = BlobDownloader::new(store_dirs, store::DEFAULT_MAX_BYTES, MAX_REQUEST_BYTES);
-    downloader.set_reclaimer(DownloadReclaimer::new(Arc::clone(evictor)));
-    downloader.retain(blob);
-    let _pin = downloader.pin([blob].into_iter());
-    if !downloader.find_missing(vec![(blob, size_bytes)]).map_err(io::Error::other)?.is_empty() {
-        downloader.start(blob, size_bytes, name);
+/// The host's blob cache, in which the requested blobs are safe from eviction until this is dropped.
+#[derive(Default)]
+struct PinnedCache {
+    downloader: BlobDownloader,
+    pins: Vec<BlobPin>,
+}
+
+impl PinnedCache {
+    fn new(fallback_store_dir: PathBuf, evictor: &Arc<CacheEvictor>) -> Self {
+        let store_dirs = store::persistent_dir().into_iter().chain([fallback_store_dir]).collect();
+        let mut downloader = BlobDownloader::new(store_dirs, store::DEFAULT_MAX_BYTES, MAX_REQUEST_BYTES);
+        downloader.set_reclaimer(DownloadReclaimer::new(Arc::clone(evictor)));
+        Self { downloader, pins: Vec::new() }
     }
-    loop {
-        let mut requests = Vec::new();
-        for event in downloader.poll() {
-            match event {
-                DownloadEvent::Request(request) => requests.push(request),
-                DownloadEvent::Finished { result, .. } => drop(result.map_err(io::Error::other)?),
-            }
+
+    /// Pins blobs, which are given with their sizes. Returns those that the cache lacks.
+    fn pin(&mut self, blobs: Vec<(BlobId, u64)>) -> io::Result<BTreeSet<BlobId>> {
+        for (blob, _) in &blobs {
+            self.downloader.retain(*blob);
         }
-        if requests.is_empty() {
-            // The caller unpacks the blob.
-            evictor.keep_headroom(size_bytes);
-            return store::open_blob(&downloader.store_dirs(), blob);
+        self.pins.push(self.downloader.pin(blobs.iter().map(|(blob, _)| *blob)));
+        let missing = self.downloader.find_missing(blobs).map_err(io::Error::other)?;
+        Ok(missing.into_iter().map(|(blob, _)| blob).collect())
+    }
+
+    /// Requests from the client whatever the cache lacks of `blobs`.
+    fn download(&mut self, input: &mut impl Read, output: &mut impl Write, blobs: &[NamedBlob]) -> io::Result<()> {
+        let missing = self.pin(blobs.iter().map(|file| (file.blob, file.size_bytes)).collect())?;
+        for file in blobs.iter().filter(|file| missing.contains(&file.blob)) {
+            self.downloader.start(file.blob, file.size_bytes, &file.name);
         }
-        write_reply(output, &HelperReply::Requests(requests.clone()))?;
-        output.flush()?;
-        for request in requests {
-            let data = match read_request(input)? {
-                Some(HelperRequest::BlobReply { encoding: BlobEncoding::Plain, data }) => data,
-                Some(HelperRequest::BlobReply { encoding: BlobEncoding::Deflate, data }) => {
-                    compression::inflate(&data).ok_or(io::ErrorKind::InvalidData)?.into()
+        loop {
+            let mut requests = Vec::new();
+            for event in self.downloader.poll() {
+                match event {
+                    DownloadEvent::Request(request) => requests.push(request),
+                    DownloadEvent::Finished { result: Err(error), .. } => return Err(io::Error::other(error)),
+                    DownloadEvent::Finished { .. } => {}
                 }
-                _ => return Err(io::ErrorKind::InvalidData.into()),
-            };
-            downloader.on_data(request.stream, &data);
-            downloader.on_reply_finished(request.stream, None);
+            }
+            if requests.is_empty() {
+                return Ok(());
+            }
+            write_reply(output, &HelperReply::Requests(requests.clone()))?;
+            output.flush()?;
+            for request in requests {
+                let data = match read_request(input)? {
+                    Some(HelperRequest::BlobReply { encoding: BlobEncoding::Plain, data }) => data,
+                    Some(HelperRequest::BlobReply { encoding: BlobEncoding::Deflate, data }) => {
+                        compression::inflate(&data).ok_or(io::ErrorKind::InvalidData)?.into()
+                    }
+                    _ => return Err(io::ErrorKind::InvalidData.into()),
+                };
+                self.downloader.on_data(request.stream, &data);
+                self.downloader.on_reply_finished(request.stream, None);
+            }
         }
     }
 }

@@ -79,7 +79,7 @@ async fn run_with_presenter(open_batch: &mut OpenBatch) -> Result<u8, LifecycleE
         LifecycleError::Interrupted { step, .. } => {
             let incomplete_input = match step {
                 LifecycleStep::StartDetached => presenter.seal_incomplete_input("resume --detach"),
-                LifecycleStep::InstallVenv | LifecycleStep::Plan | LifecycleStep::Detach => None,
+                LifecycleStep::InstallEnvironments | LifecycleStep::Plan | LifecycleStep::Detach => None,
             };
             presenter.progress.print_info(&match incomplete_input {
                 Some(IncompleteInputNotice { message, hint }) => {

@@ -86,7 +86,16 @@ impl FinalReport<'_> {
         if reason.kind() == FailureKind::MissingOutput && matches!(batch.kind, BatchKind::File(_)) {
             return Some(format!("if a task may leave an output out, declare it as {OPTIONAL_PATH_SYNTAX}"));
         }
-        let has_filled_disk = progress.failure_examples.get(reason)?.stderr.contains("No space left on device");
+        let stderr = progress.failure_examples.get(reason).map(|example| example.stderr).unwrap_or_default();
+        // Shells print `sh: 1: NAME: not found` or `bash: NAME: command not found`.
+        let is_from_shell = |line: &str| line.ends_with(": not found") || line.ends_with(": command not found");
+        let lacks_program = reason.kind() == FailureKind::CommandNotFound || stderr.lines().any(is_from_shell);
+        if lacks_program && job.service.is_none() && !batch.cluster.is_local() {
+            let setting =
+                if matches!(batch.kind, BatchKind::File(_)) { "conda = [\"PACKAGE\"]" } else { "--conda PACKAGE" };
+            return Some(format!("to install a program on the hosts, start a new batch with {setting}"));
+        }
+        let has_filled_disk = stderr.contains("No space left on device");
         let hint = "to put task directories on another disk, set 'scratch' for the host in the cluster file";
         (has_filled_disk && workdir(batch, job) == TaskWorkdir::Scratch).then(|| hint.to_owned())
     }

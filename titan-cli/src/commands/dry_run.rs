@@ -13,9 +13,10 @@ use titan_config::templates::shell;
 use titan_config::text::{pluralize, printable};
 use titan_config::units::{exact_duration, human_size};
 use titan_manager::{RerunPolicy, RowLimits};
+use titan_project::environment::conda::CondaRequest;
+use titan_project::environment::python::PythonDependencies;
 use titan_project::files::listing::InputFileKind;
 use titan_project::files::{TaskFiles, listing};
-use titan_project::python::PythonDependencies;
 use titan_project::snapshot::list_shared_inputs;
 use titan_proto::files::outside;
 use titan_spec::batch::{Batch, Job};
@@ -64,10 +65,13 @@ pub(super) fn print_hosts(batch: &Batch) {
 /// Prints the number and size of the input files that all tasks of a job share. With `--sync`, also lists each file
 /// that would be uploaded.
 pub(super) fn print_shared_inputs(batch: &Batch, job: &Job) -> Result<(), CliError> {
+    if CondaRequest::for_job(&batch.root, job)?.is_some() {
+        print_stderr(&format!("  conda environment: {}", printable(&job.conda.join(" "))));
+    }
     if job.has_venv {
         print_stderr(&format!(
             "  Python environment: from {}",
-            PythonDependencies::read(&batch.root)?.main_file_name()
+            PythonDependencies::for_job(&batch.root, job)?.main_file_name()
         ));
     }
     match job.has_shared_inputs().then(|| list_shared_inputs(batch, job, None)) {

@@ -50,7 +50,7 @@ fn command_job() -> CommandJob {
         setup_shell: Some("b".into()),
         copies_inputs_for_setup: true,
         project: Some(crate::command::ProjectId(13)),
-        venv: Some(crate::files::BlobId([11; 32])),
+        environment: Some(crate::files::BlobId([11; 32])),
         gpu_thousandths: 12,
     }
 }

@@ -22,13 +22,21 @@ pub struct BatchFile {
     variables: Vec<(String, String)>,
     env: Vec<EnvVar>,
     reuse_results: bool,
+    updates_conda: bool,
     batch_dir: Option<PathBuf>,
 }
 
 impl BatchFile {
     /// Creates a builder for the file at `path`. The file is not read until the batch starts.
     pub fn new(path: impl Into<PathBuf>) -> Self {
-        Self { path: path.into(), variables: Vec::new(), env: Vec::new(), reuse_results: false, batch_dir: None }
+        Self {
+            path: path.into(),
+            variables: Vec::new(),
+            env: Vec::new(),
+            reuse_results: false,
+            updates_conda: false,
+            batch_dir: None,
+        }
     }
 
     /// Sets a variable that the file declares under `[vars]`, like `titan batch --set`.
@@ -49,6 +57,13 @@ impl BatchFile {
     #[must_use]
     pub fn reuse(mut self) -> Self {
         self.reuse_results = true;
+        self
+    }
+
+    /// Chooses the versions of the conda packages again, like `titan batch --update-conda`.
+    #[must_use]
+    pub fn update_conda(mut self) -> Self {
+        self.updates_conda = true;
         self
     }
 
@@ -81,6 +96,7 @@ impl BatchFile {
     fn create_runner(self, cluster: &Cluster) -> Result<BatchRunner, BatchError> {
         let mut batch = empty_batch(cluster)?;
         batch.settings.reuse_results = self.reuse_results;
+        batch.settings.updates_conda = self.updates_conda;
         // The run reports any problem with the record of earlier runs again.
         let frontend = &WarningCollector::default();
         let request = BatchFileRequest {

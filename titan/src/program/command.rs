@@ -13,7 +13,7 @@ use titan_config::templates::{ShellTemplate, Template};
 use titan_engine::run::EngineOptions;
 use titan_spec::batch::job::EnvVar;
 use titan_spec::batch::{
-    Batch as BatchDefinition, FrontEnd, GpuAmount, InputSpec, Job, JobBuilder, JobValues, RunSpec,
+    Batch as BatchDefinition, FrontEnd, GpuAmount, InputSpec, Job, JobBuilder, JobValues, RunSpec, VenvSource,
 };
 use titan_spec::glob::ExcludePattern;
 use titan_spec::paths::DeclaredInput;
@@ -43,6 +43,7 @@ const TEMPLATE_PARSER: TemplateParser<'static> = TemplateParser {
 #[derive(Debug, Clone)]
 pub struct Command {
     builder: JobBuilder,
+    updates_conda: bool,
     /// The program and its arguments. Empty for a shell command, whose command line is stored in `builder`.
     argv: Vec<Template>,
     batch_dir: Option<PathBuf>,
@@ -57,6 +58,7 @@ impl Command {
         let job = Job { name: program_name(), values: JobValues::Dynamic, ..Job::default() };
         Self {
             builder: JobBuilder { job, ..JobBuilder::default() },
+            updates_conda: false,
             argv: Vec::new(),
             batch_dir: None,
             first_error: None,
@@ -165,7 +167,29 @@ impl Command {
     /// `pylock.toml`, `pyproject.toml` or `requirements.txt`. Requires uv on the local machine.
     #[must_use]
     pub fn venv(mut self) -> Self {
-        self.builder.venv = Some(true);
+        self.builder.venv = Some(VenvSource::Project);
+        self
+    }
+
+    /// Like [`Command::venv`], but installs the packages in the requirements file at `path`.
+    #[must_use]
+    pub fn venv_file(mut self, path: impl Into<String>) -> Self {
+        self.builder.venv = Some(VenvSource::RequirementsFile(path.into()));
+        self
+    }
+
+    /// Installs a conda package such as `ffmpeg=7` on the hosts, or the packages in a file such as `environment.yml`.
+    /// Can be called repeatedly. Requires micromamba on the local machine.
+    #[must_use]
+    pub fn conda(mut self, package_or_file: impl Into<String>) -> Self {
+        self.builder.conda.get_or_insert_default().push(package_or_file.into());
+        self
+    }
+
+    /// Chooses the versions of the conda packages again, instead of using those of earlier batches.
+    #[must_use]
+    pub fn update_conda(mut self) -> Self {
+        self.updates_conda = true;
         self
     }
 
@@ -290,7 +314,10 @@ impl Command {
     }
 
     fn into_batch(self, cluster: &Cluster) -> Result<BatchDefinition, Error> {
-        Ok(BatchDefinition { jobs: vec![self.into_job()?], ..empty_batch(cluster)? })
+        let updates_conda = self.updates_conda;
+        let mut batch = BatchDefinition { jobs: vec![self.into_job()?], ..empty_batch(cluster)? };
+        batch.settings.updates_conda = updates_conda;
+        Ok(batch)
     }
 
     fn into_job(mut self) -> Result<Job, Error> {
@@ -331,8 +358,15 @@ mod tests {
 
     #[test]
     fn builder_and_batch_file_produce_same_job() {
-        let command =
-            Command::new("train").arg("{#}").exclude("*.tmp").base("data").venv().gpus(0.5).cpus(2).retries(3);
+        let command = Command::new("train")
+            .arg("{#}")
+            .exclude("*.tmp")
+            .base("data")
+            .venv()
+            .conda("jq")
+            .gpus(0.5)
+            .cpus(2)
+            .retries(3);
         let command = command.checkpoint("state").checkpoint_interval(Duration::from_secs(5)).memory_bytes(1 << 30);
         let command = command
             .timeout(Duration::from_secs(60))
@@ -342,7 +376,7 @@ mod tests {
             .input("in*")
             .output("out-{#}");
         let toml = "[[job]]
-            name = 'a'\ncommand = ['train', '{#}']\nsync = true\nexclude = ['*.tmp']\nshared_inputs = ['data']\nvenv = true
+            name = 'a'\ncommand = ['train', '{#}']\nsync = true\nexclude = ['*.tmp']\nshared_inputs = ['data']\nconda = 'jq'\nvenv = true
             gpus = 0.5\ncpus = 2\nretries = 3\ncheckpoint = 'state'\ncheckpoint_interval = '5s'\nmemory = '1G'
             timeout = '1m'\nenv = { A = 1 }\ninterpreter = 'bash -e'
             setup = 'true'\ninputs = ['in*']\noutputs = ['out-{#}']";

@@ -12,6 +12,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 
 use titan_manager::WorkerId;
+use titan_project::environment::{EnvironmentHashes, JobEnvironments};
 use titan_project::files::check::OutputCheck;
 use titan_project::files::chunk::SplitCache;
 use titan_project::files::contents::{InputHasher, InputListing};
@@ -22,7 +23,7 @@ use titan_project::files::{InputError, SharedVersionIndex, TaskFiles};
 use titan_project::reuse::TaskSignature;
 use titan_project::snapshot::InputSnapshot;
 use titan_proto::command::{AttemptLimits, AttemptOptions, CommandTask};
-use titan_proto::files::{BlobId, FileSetId};
+use titan_proto::files::FileSetId;
 use titan_proto::id::{AttemptId, JobId, TaskId};
 use titan_proto::message::{TaskPayload, ToAgent};
 use titan_spec::batch::deferred::DeferredArray;
@@ -66,8 +67,7 @@ pub(crate) struct StagingContext {
     snapshot: SharedSnapshot,
     /// Whether the snapshot refers directly to files in the project, which outputs may replace.
     references_project_files: bool,
-    /// The hash of the Python environment of each job that has one.
-    python_environments: BTreeMap<JobId, BlobId>,
+    environment_hashes: BTreeMap<JobId, EnvironmentHashes>,
     checkpoints: Checkpoints,
     pub(crate) hasher: InputHasher,
     /// `None` unless the batch comes from a batch file, and this is the machine that has its project.
@@ -148,15 +148,13 @@ impl StagingContext {
         batch: &Batch,
         directory: &BatchDir,
         snapshot: SharedSnapshot,
+        environments: &JobEnvironments,
         committed_outputs: SharedVersionIndex,
         hasher: InputHasher,
         named_files: Option<Arc<NamedFileWatch>>,
     ) -> Self {
-        let python_hash =
-            snapshot.as_ref().ok().and_then(|snapshot| snapshot.python_environment_hash(directory.path()));
-        let python_jobs = (0..).map(JobId).zip(&batch.jobs).filter(|(_, job)| job.has_venv);
         Self {
-            python_environments: python_jobs.filter_map(|(id, _)| Some((id, python_hash?))).collect(),
+            environment_hashes: environments.hashes(batch, directory.path()),
             project_root: batch.root.clone(),
             is_leader: directory.journal().recovery_scope() != RecoveryScope::SameMachine,
             provenance: matches!(batch.kind, BatchKind::File(_))
@@ -185,8 +183,8 @@ impl StagingContext {
     /// Returns a task's signature without the files that it reads.
     pub(crate) fn definition(&self, task: TaskId, tasks: &dyn JobTasks) -> Option<TaskSignature> {
         let mut signature = tasks.signature(task.index)?;
-        if let Some(hash) = self.python_environments.get(&task.job) {
-            signature.add_python_environment(*hash);
+        if let Some(hashes) = self.environment_hashes.get(&task.job) {
+            signature.add_environment(*hashes);
         }
         Some(signature)
     }

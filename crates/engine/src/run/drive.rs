@@ -197,7 +197,15 @@ impl<'a> PreparedBatch<'a> {
 
     pub(super) fn staging_context(&self, versions: SharedVersionIndex) -> StagingContext {
         let (snapshot, hasher) = (self.snapshot.clone(), self.hasher.for_task());
-        StagingContext::new(self.batch, self.directory, snapshot, versions, hasher, self.named_files.clone())
+        StagingContext::new(
+            self.batch,
+            self.directory,
+            snapshot,
+            &self.environments,
+            versions,
+            hasher,
+            self.named_files.clone(),
+        )
     }
 
     /// Returns the maximum time that stopping the batch takes. Services stop one after another, after all other tasks.

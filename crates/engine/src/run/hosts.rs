@@ -14,6 +14,7 @@ use titan_manager::policy::Placement;
 use titan_manager::{AGENT_LABELS, HostId, RequestId};
 use titan_proto::id::{Epoch, JobId};
 use titan_proto::message::JobPayload;
+use titan_spec::batch::Job;
 use titan_spec::batch::service::fixed_port_resources;
 use titan_spec::batch::{Batch, JobValues, RunSpec};
 use titan_store::checkpoints::Checkpoints;
@@ -252,8 +253,8 @@ fn check_can_add_host(batch: &Batch, payloads: &[JobPayload], host: &Host) -> Re
         "the batch was started on the local machine alone, so its tasks use local files directly"
     } else if batch.jobs.iter().any(|job| workdir(batch, job) != workdir(&extended_batch, job)) {
         "the batch's tasks run in the 'workdir' of their host, and this host has none"
-    } else if batch.jobs.iter().any(|job| job.has_venv) {
-        "a Python environment is installed only when a batch is started or resumed"
+    } else if batch.jobs.iter().any(Job::has_environment) {
+        "a Python or conda environment is installed only when a batch is started or resumed"
     } else if !payloads.iter().all(|payload| fits_in_message(payload, host.setup.as_deref())) {
         "the environment variables and the host's setup command together exceed 1 MiB"
     } else {

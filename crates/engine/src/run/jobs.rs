@@ -22,7 +22,7 @@ pub(super) fn check_jobs(batch: &Batch, jobs: &[PreparedJob]) -> Result<(), Erro
     let is_too_large = |spec: &&JobSpec| {
         batch.cluster.hosts.iter().any(|host| !connection::fits_in_message(&spec.work, host.setup.as_deref()))
     };
-    check_venv(batch)?;
+    check_environments(batch)?;
     for spec in jobs.iter().map(|job| &job.spec) {
         check_allocation_time(batch, spec)?;
     }
@@ -45,14 +45,14 @@ pub(super) fn check_split_file(batch: &Batch, job: JobId) -> Result<(), Error> {
     })
 }
 
-/// Rejects Python environments on Kubernetes: they are installed before the first task starts, when no pod exists yet.
-fn check_venv(batch: &Batch) -> Result<(), Error> {
-    let venv_jobs = batch.jobs.iter().filter(|job| job.has_venv);
+/// Rejects environments on Kubernetes: they are installed before the first task starts, when no pod exists yet.
+fn check_environments(batch: &Batch) -> Result<(), Error> {
+    let jobs = batch.jobs.iter().filter(|job| job.has_environment());
     let pod_hosts = batch.cluster.hosts.iter().filter(|host| host.pod().is_some());
-    if !pod_hosts.into_iter().any(|host| venv_jobs.clone().any(|job| titan_project::python::may_run_on(job, host))) {
+    if !pod_hosts.into_iter().any(|host| jobs.clone().any(|job| titan_project::environment::may_run_on(job, host))) {
         return Ok(());
     }
-    let error = Error::usage("cannot install a Python environment in Kubernetes pods");
+    let error = Error::usage("cannot install a Python or conda environment in Kubernetes pods");
     Err(error.with_hint("use an image that contains the packages"))
 }
 

@@ -33,16 +33,15 @@ use titan_config::values::combine::ValueRows;
 use titan_config::values::{WarningHandler, ignore_warnings};
 use titan_launch::{DirectTransport, Transport};
 use titan_manager::journal::{BootId, JobDisplayInfo, JournalEntry, RecoveredState};
+use titan_project::environment::{InstallReporter, JobEnvironments};
 use titan_project::files::contents::InputHasher;
 use titan_project::files::named::NamedFileWatch;
-use titan_project::python;
 use titan_project::reuse::ReuseCache;
 use titan_project::reuse::record::Record;
 use titan_project::snapshot::InputSnapshot;
 use titan_proto::files::BlobId;
 use titan_proto::id::{Epoch, JobId};
-use titan_proto::message::JobPayload;
-use titan_spec::batch::{Batch, BatchKind, JobValues, TaskArray};
+use titan_spec::batch::{Batch, BatchKind, Job, JobValues, TaskArray};
 use titan_store::dir::BatchDir;
 use titan_store::journal::RecoveryScope;
 use titan_store::naming::TaskNaming;
@@ -118,6 +117,7 @@ pub struct PreparedBatch<'a> {
     total_tasks: Option<u64>,
     /// The snapshot of the input files that tasks share. If it could not be taken, only the tasks that need it fail.
     snapshot: SharedSnapshot,
+    environments: JobEnvironments,
     hasher: InputHasher,
     named_files: Option<Arc<NamedFileWatch>>,
     reuse: ReuseCache,
@@ -144,10 +144,10 @@ impl<'a> PreparedBatch<'a> {
         let record = prepared.options.record.take();
         let snapshot = prepared.snapshot.clone().unwrap_or_default();
         prepared.reuse = ReuseCache::new(record, batch, &directory.to_stored(), &snapshot, &prepared.recovered);
-        for (job, prepared_job) in batch.jobs.iter().zip(&mut prepared.jobs) {
-            if let (true, JobPayload::Command(command)) = (job.has_venv, &mut prepared_job.spec.work) {
-                command.venv = prepared.snapshot.as_ref().map_err(Error::usage)?.venv_key;
-            }
+        if batch.jobs.iter().any(Job::has_environment) {
+            let legacy_venv_key = prepared.snapshot.as_ref().map_err(Error::usage)?.legacy_venv_key;
+            prepared.environments = JobEnvironments::read(batch, directory.path(), legacy_venv_key)
+                .map_or_else(|| JobEnvironments::from_files(batch, directory.path()), Ok)?;
         }
         for (job, id) in batch.jobs.iter().zip((0..).map(JobId)) {
             let (source, job_task_count) = match &job.values {
@@ -244,6 +244,7 @@ impl<'a> PreparedBatch<'a> {
             value_sources: Vec::new(),
             total_tasks: Some(0),
             snapshot: Ok(Arc::default()),
+            environments: JobEnvironments::default(),
             hasher,
             named_files,
             reuse: ReuseCache::default(),
@@ -293,13 +294,10 @@ impl<'a> PreparedBatch<'a> {
         self.recovered.epoch == Epoch::default()
     }
 
-    /// Installs the batch's Python environment on all hosts that do not have it yet. The callbacks receive messages for
-    /// the user.
-    pub async fn install_venv(&self, on_progress: &dyn Fn(&str), on_warning: &dyn Fn(&str)) -> Result<(), Error> {
-        match self.snapshot.as_ref().ok().and_then(|snapshot| snapshot.venv_key) {
-            Some(venv_key) => python::install(self.batch, venv_key, self.directory, on_progress, on_warning).await,
-            None => Ok(()),
-        }
+    /// Installs the jobs' environments on all hosts that do not have them yet.
+    pub async fn install_environments(&mut self, reporter: InstallReporter<'_>) -> Result<(), Error> {
+        let is_new = self.is_new();
+        self.environments.install(self.batch, self.directory, is_new, reporter).await
     }
 
     /// Commits a new epoch, unless that has happened. The manager must take no action before.

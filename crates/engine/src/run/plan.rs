@@ -43,6 +43,8 @@ pub enum Prediction {
     DependsOn(JobId),
     /// The Python environment is known only once it is installed.
     DependsOnVenv,
+    /// The versions of the conda packages are known only once the hosts are.
+    DependsOnConda,
 }
 
 #[derive(Debug, Clone, Copy, Default)]

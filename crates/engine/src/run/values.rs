@@ -6,9 +6,11 @@ use std::time::Duration;
 use titan_config::Error;
 use titan_config::values::ignore_warnings;
 use titan_config::values::split::InputChunk;
+use titan_manager::HostId;
 use titan_manager::journal::JournalEntry;
 use titan_manager::{JobSpec, ManagerRecord};
 use titan_proto::id::JobId;
+use titan_proto::message::JobPayload;
 use titan_spec::batch::{BatchKind, JobValues, ValueLists};
 use titan_spec::order::TaskOrder;
 use titan_store::saved_pipe::SavedPipe;
@@ -52,7 +54,14 @@ impl PreparedBatch<'_> {
             BatchKind::Kernel | BatchKind::Command => None,
         };
         let complete = |(id, job): (JobId, &PreparedJob)| {
-            let spec = JobSpec { expected_duration: earlier_duration(&job.spec.name), ..job.spec.clone() };
+            let mut spec = JobSpec { expected_duration: earlier_duration(&job.spec.name), ..job.spec.clone() };
+            if let (Some(environment), JobPayload::Command(command)) = (self.environments.of_job(id), &mut spec.work) {
+                command.environment = Some(environment.key());
+                let hosts = (0..).map(HostId).zip(&*self.host_names);
+                spec.excluded_hosts = hosts
+                    .filter_map(|(host, name)| Some((host, environment.skipped_hosts.get(name)?.clone())))
+                    .collect();
+            }
             match order.task_count_and_joins(id) {
                 Some((task_count, joins)) => JobSpec { task_count, joins: joins.clone(), awaits_rows: false, ..spec },
                 None => spec,

@@ -11,7 +11,9 @@ use titan_config::Error;
 use titan_config::cluster::Scheduler;
 use titan_config::paths::MIRRORED_FILES_DIR;
 use titan_manager::{JobSpec, LabelConstraint, ServiceSpec};
-use titan_proto::command::{self, CommandJob, ProjectId, SETUP_DIR_ENV, Secret, VENV_DIR_ENV};
+use titan_proto::command::{
+    self, CONDA_ACTIVATION_FILE, CONDA_DIR_ENV, CommandJob, ProjectId, SETUP_DIR_ENV, Secret, VENV_DIR_ENV,
+};
 use titan_proto::files::OutputPattern;
 use titan_proto::id::JobId;
 use titan_proto::message::JobPayload;
@@ -159,7 +161,7 @@ fn prepare_command_job(batch: &Batch, job: &Job, scheduler: &Scheduler, batch_di
         copies_inputs_for_setup: setup_runs_in_shared_inputs(job),
         project: job.sync.as_ref().map(|_| project_id(&batch.root)),
         // Set later, from the batch's snapshot.
-        venv: None,
+        environment: None,
         gpu_thousandths: job.request.gpu_thousandths,
         workdir,
         timeout_ms: timeout_ms(job),
@@ -216,17 +218,22 @@ fn max_waiting_chunks(values: &JobValues) -> usize {
     ((MAX_WAITING_CHUNK_BYTES / split_rules.min_chunk_bytes.max(1)) as usize).clamp(1, MAX_WAITING_CHUNKS)
 }
 
-/// Returns the job's setup script, preceded by commands that activate its Python environment and change into its copy
+/// Returns the job's setup script, preceded by commands that activate its environment and change into its copy
 /// of the shared inputs.
 fn setup_script(job: &Job) -> Option<Vec<u8>> {
+    let activate_conda = format!(". \"${CONDA_DIR_ENV}/{CONDA_ACTIVATION_FILE}\" || exit; ");
     let activate_venv =
         format!("unset PYTHONHOME; export VIRTUAL_ENV=\"${VENV_DIR_ENV}\" PATH=\"${VENV_DIR_ENV}/bin:$PATH\"; ");
     let enter_inputs_dir = format!("cd \"${SETUP_DIR_ENV}\" || exit; ");
-    let prefix = [job.has_venv.then_some(activate_venv), setup_runs_in_shared_inputs(job).then_some(enter_inputs_dir)]
-        .into_iter()
-        .flatten()
-        .collect::<String>();
-    (job.has_venv || job.setup.is_some())
+    let prefix = [
+        (!job.conda.is_empty()).then_some(activate_conda),
+        job.has_venv.then_some(activate_venv),
+        setup_runs_in_shared_inputs(job).then_some(enter_inputs_dir),
+    ]
+    .into_iter()
+    .flatten()
+    .collect::<String>();
+    (job.has_environment() || job.setup.is_some())
         .then(|| [prefix.as_bytes(), &TaskCommand::setup_script(job).unwrap_or_default()].concat())
 }
 

@@ -83,7 +83,8 @@ clean_cache() {
         return
     fi
     if "$_titan_all_kept"; then remove "$1/kept"; fi
-    remove "$1/blobs" "$1/projects" "$1/venvs" "$1/hashes" "$1/locks" "$1"/agent-* "$1"/.agent-* "$1"/.in-use-*
+    remove "$1/blobs" "$1/projects" "$1/venvs" "$1/micromamba" "$1/hashes" "$1/locks"
+    remove "$1"/agent-* "$1"/.agent-* "$1"/.in-use-*
     if "$_titan_delete"; then rmdir "$1/kept" "$1" 2>/dev/null; fi
 }
 

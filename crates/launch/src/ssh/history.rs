@@ -136,6 +136,11 @@ impl LoginHistory {
         master.or_else(|| self.inherited_master(RECENT_VAR_PREFIX)).filter(|master| master.socket().exists())
     }
 
+    /// Removes this process's recent master, so that no later launch shares it.
+    pub(super) fn take_recent_master(&self) -> Option<Arc<SshMaster>> {
+        self.with_state(|state| state.recent_master.take()).filter(|master| master.socket().exists())
+    }
+
     /// Returns a master that the parent process passed on with [`share_logins`].
     fn inherited_master(&self, var_prefix: &str) -> Option<Arc<SshMaster>> {
         let socket = std::env::var_os(format!("{var_prefix}{}", self.0))?;

@@ -110,13 +110,20 @@ impl SshLauncher {
         self.open_channel(master, &config, options, Instant::now()).await
     }
 
-    /// Opens a shell on a master of its own, which closes with the shell.
+    /// Opens a shell on a master of its own, which closes with the shell. That may be the master of the short calls
+    /// that preceded this launch. A reconnection finds no such master, and logs in again.
     async fn open_on_new_master(
         &self,
         history: &LoginHistory,
         config: &SshUserConfig,
         context: &LaunchContext,
     ) -> Result<HostShell, LaunchError> {
+        if let Some(master) = history.take_recent_master() {
+            let open_channel = self.open_channel(master, config, &context.ssh, Instant::now());
+            if let Ok(Ok(shell)) = timeout(RECENT_MASTER_TIMEOUT, open_channel).await {
+                return Ok(shell);
+            }
+        }
         let control_dir = context.require_control_dir()?;
         let (master, started_at) = self.log_in(history, config, context, control_dir).await?;
         // Open the channel at once, because the master's idle timeout is already running.

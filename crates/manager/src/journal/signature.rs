@@ -45,6 +45,8 @@ pub enum SignaturePart {
     OldOutputs,
     /// The content of the file at this path.
     File(Vec<u8>),
+    /// The solution of the conda environment.
+    CondaEnvironment,
 }
 
 /// The kind of directory in which a task runs, and in which it leaves the files that it does not declare.

@@ -64,7 +64,7 @@ pub enum InputError {
     #[error("{} has more than {MAX_FILES} files: exclude some in {IGNORE_FILE}", .0.display())]
     TooManyFiles(PathBuf),
     #[error("{}", .0.problem)]
-    UnreadablePythonDependencies(#[source] Error),
+    InvalidEnvironment(#[source] Error),
     #[error("cannot store the snapshot of the inputs: {}: {source}", path.display())]
     SnapshotWriteFailed { path: PathBuf, source: io::Error },
 }
@@ -84,4 +84,8 @@ impl InputError {
     }
 }
 
-impl Diagnostic for InputError {}
+impl Diagnostic for InputError {
+    fn hint(&self) -> Option<String> {
+        if let Self::InvalidEnvironment(error) = self { error.remedy.clone() } else { None }
+    }
+}

@@ -19,6 +19,7 @@ pub(crate) fn part_list(parts: impl Iterator<Item = (SignaturePart, u64)>) -> Pa
             SignaturePart::Variable(name) => (b'v', name),
             SignaturePart::Service(name) => (b's', name.as_bytes()),
             SignaturePart::PythonEnvironment => (b'p', b""),
+            SignaturePart::CondaEnvironment => (b'e', b""),
             SignaturePart::OldOutputs => (b'l', b""),
             SignaturePart::File(path) => (b'f', path),
         };

@@ -27,7 +27,7 @@ impl LegacySignature {
         Self { definition, has_listings: false, own_inputs: None, old_outputs: BTreeSet::new() }
     }
 
-    pub(super) fn add_python_environment(&mut self, hash: BlobId) {
+    pub(super) fn add_environment(&mut self, hash: BlobId) {
         self.definition = BlobId::of_parts([self.definition, hash]);
     }
 

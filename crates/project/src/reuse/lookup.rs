@@ -190,7 +190,13 @@ impl ResultIndex {
         let same_key =
             self.record.jobs.get(&query.job.name).map_or(&[][..], |job| job.tasks_with_key(query.stored.key));
         let is_input = |part: &SignaturePart| {
-            matches!(part, SignaturePart::File(_) | SignaturePart::OldOutputs | SignaturePart::PythonEnvironment)
+            matches!(
+                part,
+                SignaturePart::File(_)
+                    | SignaturePart::OldOutputs
+                    | SignaturePart::PythonEnvironment
+                    | SignaturePart::CondaEnvironment
+            )
         };
         let compare = |task: &RecordedTask| {
             check_reusable(task)?;

@@ -62,6 +62,10 @@ impl RerunReason {
         matches!(self, Self::Changed(SignaturePart::PythonEnvironment, _) | Self::LegacyMismatch)
     }
 
+    pub fn is_changed_conda_environment(&self) -> bool {
+        matches!(self, Self::Changed(SignaturePart::CondaEnvironment, Change::Modified))
+    }
+
     /// Returns the line that explains why a task runs, with `other_count` more tasks of its job.
     pub fn announce(&self, naming: &TaskNaming, task: TaskId, other_count: u64) -> String {
         let others =
@@ -99,6 +103,7 @@ fn describe_change(part: &SignaturePart, change: Change) -> String {
         SignaturePart::Variable(name) => format!("the variable {} {change}", printable_path(name)),
         SignaturePart::Service(name) => format!("the service '{name}' {change}"),
         SignaturePart::PythonEnvironment => format!("the Python environment {change}"),
+        SignaturePart::CondaEnvironment => format!("the conda environment {change}"),
         SignaturePart::OldOutputs => "the old outputs in its copy of the project have changed".to_owned(),
         SignaturePart::File(path) => {
             let (path, change) = match (path.strip_prefix(REMOVAL_PREFIX), change) {

@@ -9,6 +9,7 @@ use titan_proto::id::JobId;
 use titan_spec::paths::DeclaredInput;
 
 use super::legacy::LegacySignature;
+use crate::environment::EnvironmentHashes;
 use crate::files::contents::InputListing;
 use crate::files::digest::{FileDigest, is_in_python_cache, short_hash};
 use crate::files::named::NamedFiles;
@@ -52,9 +53,15 @@ impl TaskSignature {
         self.parts.entry(part).and_modify(combine).or_insert(value);
     }
 
-    pub fn add_python_environment(&mut self, hash: BlobId) {
-        self.add(SignaturePart::PythonEnvironment, hash);
-        self.legacy.add_python_environment(hash);
+    pub fn add_environment(&mut self, hashes: EnvironmentHashes) {
+        for (part, hash) in
+            [(SignaturePart::PythonEnvironment, hashes.python), (SignaturePart::CondaEnvironment, hashes.conda)]
+        {
+            if let Some(hash) = hash {
+                self.add(part, hash);
+                self.legacy.add_environment(hash);
+            }
+        }
     }
 
     /// Adds the task's listings. `declared` are the inputs from which its own one was built.

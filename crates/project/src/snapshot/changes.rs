@@ -18,10 +18,10 @@ use titan_store::hash::hash_file;
 use titan_store::versions::VersionStore;
 
 use super::{ContentLocation, InputSnapshot, SnapshotEntry, SnapshotEntryKind, list_shared_inputs};
+use crate::environment::JobEnvironments;
 use crate::files::InputError;
 use crate::files::contents::content_at;
 use crate::files::listing::{self, InputFile, InputFileKind};
-use crate::python::{PythonDependencies, changed_packages};
 
 /// The paths that differ from the batch's input snapshot. Outputs of the batch are included only if the user has edited
 /// them.
@@ -166,15 +166,9 @@ impl InputSnapshot {
             *paths = paths.iter().map(|task_path| outside::to_local_path(task_path).into_owned()).collect();
         }
         changes.add_edited_outputs(batch, &VersionStore::new(batch_dir), recovered);
-        // If the Python dependencies have changed and no other path is modified, report the main dependency file, such
-        // as `pyproject.toml`.
-        if let (Some(venv_key), Ok(current_dependencies)) = (self.venv_key, PythonDependencies::read(&batch.root))
-            && !current_dependencies.matches_key(venv_key)
-            && changes.modified_paths.is_empty()
-        {
-            changes.modified_paths.insert(current_dependencies.main_file_name().into());
+        if let Some(environments) = JobEnvironments::read(batch, batch_dir, self.legacy_venv_key) {
+            environments.add_changed_files(batch, batch_dir, &mut changes.modified_paths);
         }
-        changes.modified_paths.extend(changed_packages(batch_dir));
         Ok(changes)
     }
 }

@@ -1,5 +1,5 @@
 //! The snapshot of a batch: a fixed version of its shared inputs (the files that all tasks of a job receive) and of its
-//! Python dependency files. Tasks receive this version even after a resume.
+//! environments. Tasks receive this version even after a resume.
 //!
 //! Every file is recorded by its hash. Files totaling up to [`MAX_SNAPSHOT_DATA_BYTES`] are also copied into the batch
 //! directory, source code first, so that the user can edit the originals immediately. Other files are read in place,
@@ -36,7 +36,6 @@ use crate::checksummed::{read_checksummed, write_checksummed};
 use crate::files::InputError;
 use crate::files::contents::{BlobSource, InputListing, InputListingBuilder};
 use crate::files::listing::FileStamp;
-use crate::python::environment_identity;
 pub use changes::{InputChanges, modified_task_inputs};
 pub(crate) use summary::SharedInputs;
 pub use take::{list_shared_inputs, take};
@@ -52,9 +51,8 @@ const DATA_FILE: &str = "data";
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct InputSnapshot {
     input_sets: Vec<SharedInputSet>,
-    /// The cache key of the Python environment, which is a hash of the dependency files. `None` if no job has a Python
-    /// environment.
-    pub venv_key: Option<BlobId>,
+    /// Up to batch format 5, the key of the batch's only Python environment. See [`crate::environment`] for later ones.
+    pub legacy_venv_key: Option<BlobId>,
 }
 
 /// One set of shared inputs, and the jobs that declare it.
@@ -110,9 +108,9 @@ pub struct UncopiedFile<'a> {
 }
 
 impl InputSnapshot {
-    /// Returns `true` if the batch has shared inputs or a Python environment.
+    /// Returns `true` if the batch has shared inputs or an environment.
     pub fn is_needed(batch: &Batch) -> bool {
-        batch.jobs.iter().any(|job| job.has_shared_inputs() || job.has_venv)
+        batch.jobs.iter().any(|job| job.has_shared_inputs() || job.has_environment())
     }
 
     /// Reads the snapshot in a batch directory. Returns `None` if there is none, or if it is damaged.
@@ -127,12 +125,6 @@ impl InputSnapshot {
             Some(Some(snapshot)) => Ok(snapshot),
             Some(None) => take(batch, batch_dir, &mut |_, _| ()),
         }
-    }
-
-    /// Returns the hash by which `--reuse` recognizes the Python environment, which must already be installed. Unlike
-    /// `venv_key`, it also covers the project's own packages.
-    pub fn python_environment_hash(&self, batch_dir: &Path) -> Option<BlobId> {
-        self.venv_key.map(|venv_key| environment_identity(venv_key, batch_dir))
     }
 
     /// Returns the first job with the same shared inputs as `job`, or `None` if `job` has no shared inputs.

@@ -22,13 +22,13 @@ use super::{
     SnapshotEntryKind, titan_directories,
 };
 use crate::checksummed::write_checksummed;
+use crate::environment::JobEnvironments;
 use crate::files::InputError;
 use crate::files::contents::hash_if_unchanged;
 use crate::files::hash_cache::HashCache;
 use crate::files::implied_dirs::ImpliedDirectories;
 use crate::files::listing::{FileStamp, InputFile, InputFileKind};
 use crate::files::project::{self, SharedFiles};
-use crate::python::PythonDependencies;
 
 /// Maximum total size of the non-source files that are copied, if the inputs as a whole exceed
 /// [`MAX_SNAPSHOT_DATA_BYTES`]. Users rarely edit non-source files, so copying more of them would only delay the start
@@ -55,12 +55,7 @@ pub fn take(
     batch_dir: &Path,
     on_listed: &mut dyn FnMut(&Job, &SharedFiles),
 ) -> Result<InputSnapshot, InputError> {
-    let has_venv = batch.jobs.iter().any(|job| job.has_venv);
-    let venv_key = if has_venv {
-        Some(PythonDependencies::read(&batch.root).map_err(InputError::UnreadablePythonDependencies)?.key)
-    } else {
-        None
-    };
+    let environments = JobEnvironments::from_files(batch, batch_dir).map_err(InputError::InvalidEnvironment)?;
     // Each distinct set of shared inputs, as the jobs that declare it and the files that it consists of.
     let mut listed_sets: Vec<(Vec<JobId>, Vec<InputFile>)> = Vec::new();
     for (job, job_id) in batch.jobs.iter().zip((0..).map(JobId)).filter(|(job, _)| job.has_shared_inputs()) {
@@ -84,8 +79,11 @@ pub fn take(
             &staging_dir.join(DATA_FILE),
             &cannot_store,
         )?;
-        let snapshot =
-            InputSnapshot { input_sets: build_input_sets(listed_sets, &copied_files, &batch.root)?, venv_key };
+        let snapshot = InputSnapshot {
+            input_sets: build_input_sets(listed_sets, &copied_files, &batch.root)?,
+            legacy_venv_key: None,
+        };
+        environments.write(&staging_dir).map_err(cannot_store)?;
         write_checksummed(&staging_dir.join(MANIFEST_FILE), &snapshot).map_err(cannot_store)?;
         let _ = fs::remove_dir_all(&snapshot_dir);
         fs::rename(&staging_dir, &snapshot_dir).map(|()| snapshot).map_err(cannot_store)

@@ -57,8 +57,8 @@ pub struct JobBuilder {
     /// Files to leave out of that copy.
     pub exclude: Option<Vec<ExcludePattern>>,
     pub shared_inputs: Option<Vec<DeclaredInput>>,
-    /// Whether tasks run in the project's Python virtual environment.
-    pub venv: Option<bool>,
+    pub venv: Option<VenvSource>,
+    pub conda: Option<Vec<String>>,
     pub gpus: Option<GpuAmount>,
     /// Path of the checkpoint in the task's directory.
     pub checkpoint: Option<Template>,
@@ -66,6 +66,16 @@ pub struct JobBuilder {
     /// Whether tasks are safe to rerun. If omitted, they are considered safe if their only effects are declared
     /// outputs.
     pub idempotent: Option<bool>,
+}
+
+/// Where the packages of a job's Python virtual environment are listed.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum VenvSource {
+    /// The job has no such environment.
+    None,
+    /// The project's dependency files.
+    Project,
+    RequirementsFile(String),
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -89,6 +99,7 @@ pub enum JobOption {
     Exclude,
     SharedInputs,
     Venv,
+    Conda,
     Cpus,
     Memory,
     Timeout,
@@ -111,6 +122,7 @@ impl JobOption {
             Self::Exclude => "exclude",
             Self::SharedInputs => "shared_inputs",
             Self::Venv => "venv",
+            Self::Conda => "conda",
             Self::Cpus => "cpus",
             Self::Memory => "memory",
             Self::Timeout => "timeout",
@@ -188,7 +200,12 @@ impl JobBuilder {
             let exclude = self.exclude.into_iter().flatten().map(|pattern| pattern.0);
             job.sync = syncs_project.then(|| ProjectSync { exclude: exclude.collect() });
             job.shared_inputs = self.shared_inputs.unwrap_or_default();
-            job.has_venv = self.venv == Some(true);
+            (job.has_venv, job.venv_file) = match self.venv.unwrap_or(VenvSource::None) {
+                VenvSource::None => (false, None),
+                VenvSource::Project => (true, None),
+                VenvSource::RequirementsFile(path) => (true, Some(path)),
+            };
+            job.conda = self.conda.unwrap_or_default();
             job.request.gpu_thousandths = self.gpus.map_or(0, |gpus| gpus.thousandths);
             match self.checkpoint.map(|path| Checkpoint::new(path, self.checkpoint_interval)).transpose() {
                 Ok(checkpoint) => job.checkpoint = checkpoint,
@@ -199,6 +216,7 @@ impl JobBuilder {
                 self.sync.and(Some(JobOption::Sync)),
                 self.shared_inputs.and(Some(JobOption::SharedInputs)),
                 self.venv.and(Some(JobOption::Venv)),
+                self.conda.and(Some(JobOption::Conda)),
                 self.gpus.and(Some(JobOption::Gpus)),
                 self.checkpoint.and(Some(JobOption::Checkpoint)),
             ];

@@ -56,6 +56,12 @@ pub struct Job {
     /// Whether tasks run in the project's Python environment.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub has_venv: bool,
+    /// The requirements file of that environment, instead of the project's dependency files. Since batch format 6.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub venv_file: Option<String>,
+    /// The conda packages that tasks need, and files that list such packages. Since batch format 6.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub conda: Vec<String>,
     /// State that is passed from one attempt of a task to the next.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub checkpoint: Option<Checkpoint>,
@@ -406,6 +412,11 @@ impl Job {
     /// Returns `true` if files are downloaded from the job's tasks.
     pub fn has_output_files(&self) -> bool {
         !self.outputs.is_empty() || self.sync.is_some()
+    }
+
+    /// Returns `true` if the hosts must install a Python or conda environment for the job.
+    pub fn has_environment(&self) -> bool {
+        self.has_venv || !self.conda.is_empty()
     }
 
     /// Returns `true` if all tasks receive a common set of files: the declared shared inputs, or a copy of the project.

@@ -52,7 +52,7 @@ use titan_manager::{HaltPolicy, LoadLimit};
 use titan_proto::files::BlobId;
 
 pub use array::{AxisValues, InterpolatedRange, TaskArray};
-pub use builder::{FrontEnd, GpuAmount, JobBuilder};
+pub use builder::{FrontEnd, GpuAmount, JobBuilder, VenvSource};
 pub use earlier_outputs::EarlierOutputs;
 pub use host_request::{ClusterFileOrigin, StoredHostRequest};
 pub use input::{InputSpec, StdinSpec};
@@ -177,6 +177,10 @@ pub struct BatchSettings {
     /// Whether to reuse the results of unchanged tasks from earlier runs of the same batch file.
     #[serde(rename = "reuses")]
     pub reuse_results: bool,
+    /// Whether to solve conda environments again, instead of using the solutions of earlier batches. Since batch
+    /// format 6.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub updates_conda: bool,
 }
 
 impl Default for BatchSettings {
@@ -197,6 +201,7 @@ impl Default for BatchSettings {
             retry_wait: None,
             speculates: None,
             reuse_results: false,
+            updates_conda: false,
         }
     }
 }

@@ -48,6 +48,7 @@ const JOB_SCHEMA: SectionSchema = SectionSchema {
         "exclude",
         "shared_inputs",
         "venv",
+        "conda",
         "gpus",
         "checkpoint",
         "checkpoint_interval",

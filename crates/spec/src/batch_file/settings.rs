@@ -10,7 +10,7 @@ use toml::Spanned;
 use toml::de::DeValue;
 
 use crate::batch::builder::MAX_CPUS;
-use crate::batch::{Checkpoint, GpuAmount, JobBuilder, ReusePolicy};
+use crate::batch::{Checkpoint, GpuAmount, JobBuilder, ReusePolicy, VenvSource};
 use crate::glob::ExcludePattern;
 use crate::option_parsers::parse_where;
 use crate::paths::DeclaredInput;
@@ -34,6 +34,7 @@ const DEFAULTS_SCHEMA: SectionSchema = SectionSchema {
         "exclude",
         "shared_inputs",
         "venv",
+        "conda",
         "gpus",
         "checkpoint",
         "checkpoint_interval",
@@ -117,13 +118,31 @@ impl InheritableSettings {
         set_if_some(&mut builder.sync, section.boolean("sync"));
         set_if_some(&mut builder.exclude, parse_list(section, "exclude", ExcludePattern::new));
         set_if_some(&mut builder.shared_inputs, parse_list(section, "shared_inputs", parse_shared_input));
-        set_if_some(&mut builder.venv, section.boolean("venv"));
+        set_if_some(&mut builder.venv, read_venv(section));
+        set_if_some(&mut builder.conda, read_conda(section));
         set_if_some(&mut builder.gpus, ok_or_report(section, "gpus", gpus));
         set_if_some(
             &mut builder.checkpoint_interval,
             ok_or_report(section, "checkpoint_interval", checkpoint_interval),
         );
         self
+    }
+}
+
+/// Reads `venv`, which is a boolean or a path.
+fn read_venv(section: &mut SectionReader<'_, '_>) -> Option<VenvSource> {
+    match section.value("venv")?.get_ref() {
+        // A quoted boolean is a mistake, for which `boolean` has a hint.
+        DeValue::String(path) if path.parse::<bool>().is_err() => Some(VenvSource::RequirementsFile(path.to_string())),
+        _ => Some(if section.boolean("venv")? { VenvSource::Project } else { VenvSource::None }),
+    }
+}
+
+/// Reads `conda`, which is one string or an array of them.
+fn read_conda(section: &mut SectionReader<'_, '_>) -> Option<Vec<String>> {
+    match section.value("conda")?.get_ref() {
+        DeValue::String(value) => Some(vec![value.to_string()]),
+        _ => Some(section.strings("conda")?.into_iter().map(Spanned::into_inner).collect()),
     }
 }
 

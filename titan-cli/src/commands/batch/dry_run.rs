@@ -71,6 +71,7 @@ fn print_prediction(batch: &Batch, task: &str, prediction: Option<&Prediction>) 
         Some(Prediction::WillFail(reason)) => format!("will fail: {}", printable(reason)),
         Some(Prediction::DependsOn(job)) => format!("depends on {}", batch.jobs[job.0 as usize].name),
         Some(Prediction::DependsOnVenv) => "depends on the Python environment".to_owned(),
+        Some(Prediction::DependsOnConda) => "depends on the conda environment".to_owned(),
     };
     print(format!("# {task}: {text}\n")).map(drop)
 }

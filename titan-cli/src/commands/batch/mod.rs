@@ -59,6 +59,9 @@ pub(crate) struct BatchArgs {
     /// Run every task, and do not suggest --reuse
     #[arg(long, help_heading = None)]
     pub(crate) fresh: bool,
+    /// Choose the versions of the conda packages again, instead of using those of earlier batches
+    #[arg(long, help_heading = None)]
+    pub(crate) update_conda: bool,
     /// Print each task's shell command without running it; with --reuse, also whether it would run
     #[arg(long, help_heading = "Output")]
     pub(crate) dry_run: bool,
@@ -185,6 +188,7 @@ pub(super) fn load_jobs(
     context: BatchFileContext,
 ) -> Result<Batch, CliError> {
     batch.settings.reuse_results = args.reuse || !args.force.is_empty();
+    batch.settings.updates_conda = args.update_conda;
     // With `--json`, stdout must contain only the summary.
     if batch.output.json {
         batch.output.mode.mute();

@@ -70,6 +70,7 @@ Common options:
       --base <FILE>         File or directory to upload for all tasks
       --sync                Upload the current directory, and download what tasks write
       --venv                Build the project's Python environment on each host
+      --conda <PACKAGE>     Install a conda package, such as ffmpeg=7, on each host
       --workdir <DIR>       Working directory on every host
       --env <NAME[=VALUE]>  Environment variable for tasks
       --gpus <N>            Number of free GPUs to reserve per task
@@ -266,10 +267,18 @@ pub(crate) struct ProcessOptions {
     /// Shell script to run once per host before the first task; tasks inherit its environment
     #[arg(long, value_name = "SCRIPT")]
     pub(crate) setup: Option<OsString>,
-    /// Run tasks in the Python environment of uv.lock, pylock.toml, pyproject.toml or requirements.txt; requires uv on
-    /// this machine
-    #[arg(long)]
-    pub(crate) venv: bool,
+    /// Run tasks in the Python environment of uv.lock, pylock.toml, pyproject.toml or requirements.txt, or of the
+    /// requirements in FILE; requires uv on this machine
+    #[arg(long, value_name = "FILE", num_args = 0..=1, require_equals = true)]
+    #[expect(clippy::option_option, reason = "clap's type for an option whose value is optional")]
+    pub(crate) venv: Option<Option<String>>,
+    /// Install a conda package such as ffmpeg=7 on the hosts, or the packages in a file such as environment.yml;
+    /// requires micromamba on this machine. Can be repeated
+    #[arg(long, value_name = "PACKAGE|FILE")]
+    pub(crate) conda: Vec<String>,
+    /// Choose the versions of the conda packages again, instead of using those of earlier batches
+    #[arg(long, requires = "conda")]
+    pub(crate) update_conda: bool,
     /// Local file to use as each task's stdin (- for Titan's stdin) [default: /dev/null]
     #[arg(long, value_name = "FILE")]
     pub(crate) stdin: Option<OsString>,

@@ -13,6 +13,7 @@ use titan_config::templates::{ShellTemplate, Template};
 use titan_config::text::printable;
 use titan_config::{Diagnostic, Error};
 use titan_manager::ResourceRequest;
+use titan_spec::batch::VenvSource;
 use titan_spec::batch::builder::{JobError, JobErrorKind, JobOption};
 use titan_spec::batch::job::EnvVar;
 use titan_spec::batch::{
@@ -101,7 +102,8 @@ pub(crate) fn build(
         sync: files.sync.then_some(true),
         exclude: (!files.exclude.is_empty()).then(|| exclude_patterns.collect()).transpose()?,
         shared_inputs: Some(shared_inputs.collect::<Result<_, _>>()?),
-        venv: process.venv.then_some(true),
+        venv: process.venv.clone().map(|file| file.map_or(VenvSource::Project, VenvSource::RequirementsFile)),
+        conda: Some(process.conda.clone()),
         gpus: process.gpus,
         checkpoint: files.checkpoint.as_ref().map(to_template).transpose()?,
         checkpoint_interval: files.checkpoint_interval,
@@ -332,12 +334,12 @@ mod tests {
 
     #[test]
     fn flags_and_batch_file_keys_build_same_job() {
-        let flags = "--sync --exclude *.tmp --base data --venv --gpus 0.5 --checkpoint state --checkpoint-interval 5s \
+        let flags = "--sync --exclude *.tmp --base data --venv=a.txt --conda jq --conda b.yml --gpus 0.5 --checkpoint state --checkpoint-interval 5s \
             --cpus 2 --memory 1G --resource license=1 --where !slow --timeout 1h --idempotent --env A=1 --setup true \
             --interpreter bash --workdir ... -i in* -o out-{#} train {#}";
         let toml = "[[job]]
             name = 'map'\ncommand = ['train', '{#}']\nsync = true\nexclude = ['*.tmp']\nshared_inputs = ['data']
-            venv = true\ngpus = 0.5\ncheckpoint = 'state'\ncheckpoint_interval = '5s'\ncpus = 2\nmemory = '1G'
+            venv = 'a.txt'\nconda = ['jq', 'b.yml']\ngpus = 0.5\ncheckpoint = 'state'\ncheckpoint_interval = '5s'\ncpus = 2\nmemory = '1G'
             resources = { license = 1 }\nwhere = '!slow'\ntimeout = '1h'\nidempotent = true\nenv = { A = 1 }
             setup = 'true'\ninterpreter = 'bash'\nworkdir = '...'\ninputs = ['in*']\noutputs = ['out-{#}']";
         let context = batch_file::BatchFileContext { home: std::env::home_dir(), ..Default::default() };

@@ -185,6 +185,7 @@ pub(crate) fn apply_options(args: &MapArgs, batch: Batch) -> Batch {
             max_load: process.load,
             min_free_memory_bytes: process.memfree,
             kill_after: process.kill_after,
+            updates_conda: process.update_conda,
             ..batch.settings
         },
         output: OutputSettings {

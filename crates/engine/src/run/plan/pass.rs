@@ -7,6 +7,7 @@ use std::sync::Arc;
 use rayon::prelude::*;
 use titan_config::Error;
 use titan_config::values::combine::ValueRow;
+use titan_project::environment::Environment;
 use titan_project::files::TaskFiles;
 use titan_project::reuse::{RerunReason, Reuse, ReuseCache};
 use titan_proto::id::{JobId, TaskId};
@@ -61,6 +62,8 @@ struct PlannedJob {
     /// The output of each run of a kernel.
     kernel_outputs: Vec<Option<DeclaredOutput>>,
     may_have_absent_outputs: bool,
+    /// Whether the versions of its conda packages are still unknown, as they may be in a dry run.
+    is_unsolved: bool,
 }
 
 /// The results for all tasks of a row, or else the prediction.
@@ -102,6 +105,7 @@ impl Pass {
                 },
                 // Without a consumer, as with `--until`, the outputs are what the user asks for.
                 may_have_absent_outputs: consumers.of(id).next().is_some(),
+                is_unsolved: prepared.environments.of_job(id).is_some_and(Environment::is_unsolved),
             });
         }
         Ok(Self {
@@ -266,6 +270,9 @@ impl Pass {
                     && reason.may_be_python_environment() =>
             {
                 Err(Prediction::DependsOnVenv)
+            }
+            (Err(reason), ..) if reason.is_changed_conda_environment() && planned.is_unsolved => {
+                Err(Prediction::DependsOnConda)
             }
             (Err(reason), ..) => Err(Prediction::WillRun(reason)),
         }

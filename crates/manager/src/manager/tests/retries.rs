@@ -68,7 +68,7 @@ fn default_retry_delay_applies_only_to_spawn_failures() {
         setup_shell: None,
         copies_inputs_for_setup: false,
         project: None,
-        venv: None,
+        environment: None,
         gpu_thousandths: 0,
     };
     let command_job = JobSpec { work: JobPayload::Command(command), ..retrying_job(None) };

@@ -136,6 +136,8 @@ impl JobTable {
             spec.service.is_some() || spec.dependencies.iter().any(|dependency| self[dependency.job].involves_service);
         let raises = schedule.memory_raises.remove(&job).unwrap_or_default();
         let row_table = spec.row_limits.clone().map(|source| Box::new(RowTable::new(source, raises)));
+        let mut excluded_hosts = schedule.hosts.excluded_by_job.remove(&job).unwrap_or_default();
+        excluded_hosts.extend(spec.excluded_hosts.clone());
         self.jobs.push(ManagedJob {
             spec: JobSpec { is_closed: false, task_count: 0, ..spec },
             tasks: TaskList::default(),
@@ -152,7 +154,7 @@ impl JobTable {
             run_times: (Duration::ZERO, 0),
             excluded_hosts: BTreeMap::new(),
         });
-        for (host, reason) in schedule.hosts.excluded_by_job.remove(&job).unwrap_or_default() {
+        for (host, reason) in excluded_hosts {
             self.exclude_host(job, host, reason);
         }
         for duration in schedule.durations.remove(&job).unwrap_or_default().samples() {

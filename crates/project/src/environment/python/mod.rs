@@ -1,4 +1,4 @@
-//! Installs a project's Python environment on the hosts, before any task runs.
+//! Installs a project's Python environment on a host.
 //!
 //! uv resolves the dependencies on this machine. A host that has uv and can reach the package index installs them
 //! itself. Any other host receives the unpacked wheels for its platform.
@@ -15,7 +15,6 @@
 //! - `resolve`, `wheels`, `layer`: resolve the dependencies, unpack their wheels, and build the project layer.
 //! - `artifacts`: runs those three steps at most once per target.
 //! - `package_tree`: arranges installed packages for a host.
-//! - `upload`: sends a directory to a host.
 //! - `backend`: builds a local package.
 //! - `generated`: finds the modules that a build writes into the project.
 //! - `external`: detects edits to local packages outside the project.
@@ -36,7 +35,6 @@ mod pylock;
 mod pyproject;
 mod resolve;
 mod target;
-mod upload;
 mod uv;
 mod wheels;
 
@@ -44,50 +42,23 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::rc::Rc;
-use std::time::Duration;
 
 use artifacts::TargetArtifacts;
-pub(crate) use artifacts::environment_identity;
+pub(super) use artifacts::environment_identity;
 pub use dependencies::PythonDependencies;
-pub(crate) use external::changed_packages;
-use futures_util::future::try_join_all;
+pub(super) use external::changed_packages;
 pub use local_venv::LocalVenv;
 use target::PythonTarget;
 use titan_config::Error;
 use titan_config::cluster::{Host, Reach};
-use titan_launch::LaunchContext;
-pub use titan_launch::helper::{HelperClient, HelperError, storage_host};
-use titan_manager::LabelConstraint;
+use titan_launch::helper::{HelperClient, HelperError};
 use titan_proto::files::BlobId;
-use titan_proto::helper::{HelperReply, HelperRequest, Python};
-use titan_spec::batch::Batch;
+use titan_proto::helper::{EnvironmentLinks, HelperReply, HelperRequest, Python};
 use titan_store::dir::BatchDir;
 use uv::UvCommand;
 
-/// Timeout for one step on a host, which may download gigabytes or compile a package.
-const STEP_TIMEOUT: Duration = Duration::from_secs(3_600);
-
-/// A failure to install the environment on a host.
-enum InstallError {
-    /// The host is unreachable. The batch can still run on the other hosts.
-    Unreachable(HelperError),
-    Fatal(Error),
-}
-
-impl From<Error> for InstallError {
-    fn from(error: Error) -> Self {
-        Self::Fatal(error)
-    }
-}
-
-impl From<HelperError> for InstallError {
-    fn from(error: HelperError) -> Self {
-        match error {
-            HelperError::RequestFailed(reason) => Self::Fatal(Error::usage(reason)),
-            HelperError::Launch(_) | HelperError::ConnectionLost(_) => Self::Unreachable(error),
-        }
-    }
-}
+use super::upload::{self, LocalBlob};
+use super::{InstallError, InstallReporter, STEP_TIMEOUT};
 
 /// The inputs shared by the local build steps for one target.
 struct BuildContext<'a> {
@@ -109,116 +80,66 @@ impl BuildContext<'_> {
     }
 }
 
-/// Installs the environment of one batch on its hosts.
-struct EnvironmentInstaller<'a> {
+/// Installs one Python environment of a batch.
+pub(super) struct VenvInstaller<'a> {
     /// The key that the batch has stored. `dependencies.key` differs from it if a dependency file was edited later.
     environment_key: BlobId,
     dependencies: &'a PythonDependencies,
     batch_dir: &'a BatchDir,
+    /// The directory that holds the project layer of each target.
+    layers_dir: PathBuf,
     artifacts_by_target: RefCell<BTreeMap<PythonTarget, Rc<TargetArtifacts<'a>>>>,
-    launch_context: LaunchContext,
-    report_progress: &'a dyn Fn(&str),
-    warn: &'a dyn Fn(&str),
+    reporter: InstallReporter<'a>,
 }
 
-/// Installs the environment with `environment_key` on each host that may need it and has not cached it.
-pub async fn install(
-    batch: &Batch,
-    environment_key: BlobId,
-    batch_dir: &BatchDir,
-    report_progress: &dyn Fn(&str),
-    warn: &dyn Fn(&str),
-) -> Result<(), Error> {
-    let dependencies = PythonDependencies::read(&batch.root)?;
-    dependencies.unsupported_file_warning().iter().for_each(|warning| warn(warning));
-    let launch_name = format!("{}-{}-venv", batch_dir.id(), std::process::id());
-    let installer = EnvironmentInstaller {
-        environment_key,
-        dependencies: &dependencies,
-        batch_dir,
-        artifacts_by_target: RefCell::default(),
-        launch_context: LaunchContext::new(&batch.cluster, &launch_name, Some(&batch_dir.temp_files()))?,
-        report_progress,
-        warn,
-    };
-    let install_or_warn =
-        async |(host, host_names): (Host, Vec<String>)| match Box::pin(installer.install_on_host(&host, host_names))
-            .await
-        {
-            Ok(()) => Ok(()),
-            Err(InstallError::Unreachable(reason)) => {
-                warn(&format!("{}: cannot install the Python environment: {reason}", host.name));
-                Ok(())
-            }
-            Err(InstallError::Fatal(Error { kind, problem, remedy })) => Err(Error {
-                kind,
-                problem: format!("cannot install the Python environment on {}: {problem}", host.name),
-                remedy,
-            }),
-        };
-    try_join_all(machines_to_install_on(batch).into_iter().map(install_or_warn)).await.map(drop)
-}
-
-/// Returns the machines to install on, each with the names of the hosts that will use the installed environment.
-///
-/// The nodes of a Slurm pool share a home directory, so they count as one machine.
-fn machines_to_install_on(batch: &Batch) -> Vec<(Host, Vec<String>)> {
-    let jobs_with_venv = || batch.jobs.iter().filter(|job| job.has_venv);
-    let may_need_venv = |host: &&Host| jobs_with_venv().any(|job| may_run_on(job, host));
-    let mut machines: Vec<(Host, Vec<String>)> = Vec::new();
-    for host in batch.cluster.hosts.iter().filter(may_need_venv) {
-        let machine_name = if let Reach::Slurm(node) = &host.reach { &node.pool } else { &host.name };
-        match machines.iter_mut().find(|(machine, _)| machine.name == *machine_name && machine.setup == host.setup) {
-            Some((_, host_names)) => host_names.push(host.name.clone()),
-            None => machines.push((Host { name: machine_name.clone(), ..storage_host(host) }, vec![host.name.clone()])),
-        }
+impl<'a> VenvInstaller<'a> {
+    pub(super) fn new(
+        environment_key: BlobId,
+        dependencies: &'a PythonDependencies,
+        batch_dir: &'a BatchDir,
+        layers_dir: PathBuf,
+        reporter: InstallReporter<'a>,
+    ) -> Self {
+        Self { environment_key, dependencies, batch_dir, layers_dir, artifacts_by_target: RefCell::default(), reporter }
     }
-    machines
-}
 
-/// Returns `false` if the job's label constraints are known to exclude `host`.
-pub fn may_run_on(job: &titan_spec::batch::Job, host: &Host) -> bool {
-    job.request.constraints.iter().all(|constraint| may_satisfy(constraint, host))
-}
-
-/// Returns `false` if the labels in the cluster file show that `host` cannot satisfy the constraint.
-fn may_satisfy(LabelConstraint { label, value, negated }: &LabelConstraint, host: &Host) -> bool {
-    let labels = host.labels.iter().map(|label| label.split_once('=').unwrap_or((label, "")));
-    let mut labels = labels.chain([("name", host.name.as_str())]);
-    let has_label =
-        labels.any(|(name, host_value)| name == label && value.as_ref().is_none_or(|value| value == host_value));
-    // The `os` and `arch` labels are not known until the agent reports them.
-    has_label != *negated || label == "os" || label == "arch"
-}
-
-impl<'a> EnvironmentInstaller<'a> {
     fn artifacts_for(&self, target: PythonTarget) -> Result<Rc<TargetArtifacts<'a>>, Error> {
         if let Some(artifacts) = self.artifacts_by_target.borrow().get(&target) {
             return Ok(Rc::clone(artifacts));
         }
-        let artifacts = Rc::new(TargetArtifacts::new(self.dependencies, target.clone(), self.batch_dir, self.warn)?);
+        let artifacts = Rc::new(TargetArtifacts::new(
+            self.dependencies,
+            target.clone(),
+            self.batch_dir,
+            &self.layers_dir,
+            self.reporter.warn,
+        )?);
         self.artifacts_by_target.borrow_mut().insert(target, Rc::clone(&artifacts));
         Ok(artifacts)
     }
 
-    /// Installs the environment on `host`. `host_names` lists all hosts that share this installation, such as the nodes
-    /// of a Slurm pool.
-    async fn install_on_host(&self, host: &Host, host_names: Vec<String>) -> Result<(), InstallError> {
-        let mut helper = HelperClient::connect(host, &self.launch_context).await?;
+    /// Installs the environment on `host`, on top of the conda environment with the ID `conda`, if there is one.
+    pub(super) async fn install(
+        &self,
+        helper: &mut HelperClient,
+        host: &Host,
+        conda: Option<BlobId>,
+        links: EnvironmentLinks,
+    ) -> Result<(), InstallError> {
         let HelperReply::Pythons(pythons) =
-            helper.request(&HelperRequest::FindPythons { setup: host.setup.clone() }, STEP_TIMEOUT).await?
+            helper.request(&HelperRequest::FindPythons { setup: host.setup.clone(), conda }, STEP_TIMEOUT).await?
         else {
             return Err(HelperError::unexpected_reply().into());
         };
         let python = self.dependencies.choose_interpreter(&pythons)?;
         if let Some(warning) = self.dependencies.version_warning(&python) {
-            (self.warn)(&format!("{}: {warning}", host.name));
+            (self.reporter.warn)(&format!("{}: {warning}", host.name));
         }
         let artifacts = self.artifacts_for(PythonTarget::from_python(&python).await)?;
-        let open_request = HelperRequest::OpenVenv { key: self.environment_key, python: python.clone(), host_names };
+        let open_request = HelperRequest::OpenVenv { id: self.environment_key, python: python.clone(), links };
         let HelperReply::VenvMissing { has_uv } = helper.request(&open_request, STEP_TIMEOUT).await? else {
             // The host has already cached the environment.
-            return self.add_layer_to_cached_environment(host, &mut helper, &artifacts).await;
+            return self.add_layer_to_cached_environment(host, helper, &artifacts).await;
         };
         if !self.dependencies.matches_key(self.environment_key) {
             let message =
@@ -228,18 +149,25 @@ impl<'a> EnvironmentInstaller<'a> {
         let resolution = artifacts.resolution().await?;
         let file_names = self.dependencies.format_file_names();
         let python_version = format_version(&python);
-        (self.report_progress)(&format!(
+        (self.reporter.progress)(&format!(
             "{}: installing the packages of {file_names} for Python {python_version}",
             host.name
         ));
         let can_use_host_uv = has_uv && (!resolution.refers_to_local_files || matches!(host.reach, Reach::Local));
-        if !can_use_host_uv || !try_install_with_host_uv(&mut helper, &resolution.pylock).await? {
-            artifacts.packed_wheels().await?.send(&mut helper).await?;
+        if !can_use_host_uv || !try_install_with_host_uv(helper, &resolution.pylock).await? {
+            self.unpack(helper, host, artifacts.packed_wheels().await?).await?;
         }
         if let Some(layer) = artifacts.packed_layer().await? {
-            layer.send(&mut helper).await?;
+            self.unpack(helper, host, layer).await?;
         }
         Ok(helper.request(&HelperRequest::FinishVenv, STEP_TIMEOUT).await.map(drop)?)
+    }
+
+    /// Unpacks an archive into the environment that `helper` has open.
+    async fn unpack(&self, helper: &mut HelperClient, host: &Host, archive: &LocalBlob) -> Result<(), InstallError> {
+        let report_progress = |message: &str| (self.reporter.progress)(&format!("{}: {message}", host.name));
+        upload::send(helper, &HelperRequest::UnpackBlob(archive.description.clone()), &[archive], &report_progress)
+            .await
     }
 
     /// Adds this batch's project layer to an environment that the host has cached.
@@ -256,9 +184,9 @@ impl<'a> EnvironmentInstaller<'a> {
             return Ok(());
         }
         let Some(layer) = artifacts.packed_layer().await? else { return Ok(()) };
-        layer.send(helper).await?;
+        self.unpack(helper, host, layer).await?;
         match helper.request(&HelperRequest::FinishVenv, STEP_TIMEOUT).await {
-            Err(HelperError::RequestFailed(reason)) => (self.warn)(&format!(
+            Err(HelperError::RequestFailed(reason)) => (self.reporter.warn)(&format!(
                 "{}: using an earlier build of the project's packages, because the agent cannot update them: {reason}",
                 host.name
             )),

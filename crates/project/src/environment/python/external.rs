@@ -2,7 +2,7 @@
 //! only once, so later edits do not reach its tasks.
 //!
 //! The batch's snapshot of its input files does not include these packages. Instead, a hash of each package's file
-//! sizes and modification times is stored in the snapshot's directory.
+//! sizes and modification times is stored next to the builds.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -13,27 +13,26 @@ use titan_fs::write_private_file;
 use titan_proto::files::{BlobId, is_cache_or_git_name};
 use titan_proto::hash::BlobHasher;
 use titan_spec::paths::{path_from_bytes, path_to_bytes};
-use titan_store::dir::SNAPSHOT_DIR;
 
 const RECORD_FILE_NAME: &str = "external-packages";
 
 /// The canonical path of the project, and a list with the canonical path and hash of each external package.
 type ExternalPackageRecord = (Vec<u8>, Vec<(Vec<u8>, BlobId)>);
 
-/// Stores the hash of each of `package_dirs` that is outside `project_root`, for the batch in `batch_dir`.
-pub(super) fn record_packages(batch_dir: &Path, project_root: &Path, package_dirs: &[PathBuf]) -> io::Result<()> {
+/// Stores the hash of each of `package_dirs` that is outside `project_root` in `layers_dir`.
+pub(super) fn record_packages(layers_dir: &Path, project_root: &Path, package_dirs: &[PathBuf]) -> io::Result<()> {
     let external_packages = package_dirs.iter().filter(|package_dir| !package_dir.starts_with(project_root));
     let hashes = external_packages
         .map(|package_dir| (path_to_bytes(package_dir).to_vec(), hash_source_metadata(package_dir, project_root)))
         .collect();
     let record: ExternalPackageRecord = (path_to_bytes(project_root).to_vec(), hashes);
     let bytes = titan_proto::codec::encode_large(&record).map_err(io::Error::other)?;
-    write_private_file(&batch_dir.join(SNAPSHOT_DIR).join(RECORD_FILE_NAME), &bytes)
+    write_private_file(&layers_dir.join(RECORD_FILE_NAME), &bytes)
 }
 
-/// Returns the paths of the external packages that have changed since the batch in `batch_dir` built them.
-pub(crate) fn changed_packages(batch_dir: &Path) -> Vec<Vec<u8>> {
-    let bytes = fs::read(batch_dir.join(SNAPSHOT_DIR).join(RECORD_FILE_NAME)).unwrap_or_default();
+/// Returns the paths of the external packages that have changed since the builds in `layers_dir`.
+pub(crate) fn changed_packages(layers_dir: &Path) -> Vec<Vec<u8>> {
+    let bytes = fs::read(layers_dir.join(RECORD_FILE_NAME)).unwrap_or_default();
     let (project_root, packages): ExternalPackageRecord = titan_proto::codec::decode_large(&bytes).unwrap_or_default();
     let changed_entries = packages
         .into_iter()

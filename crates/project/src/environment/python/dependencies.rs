@@ -7,10 +7,12 @@ use std::path::{Path, PathBuf};
 
 use pep440_rs::{Version, VersionSpecifiers};
 use titan_config::Error;
+use titan_config::text::printable;
 use titan_fs::error_with_path;
 use titan_proto::files::BlobId;
 use titan_proto::hash::BlobHasher;
 use titan_proto::helper::Python;
+use titan_spec::batch::Job;
 use toml::Value;
 
 use super::credentials::PrivateIndexes;
@@ -18,12 +20,17 @@ use super::foreign_lock::{ForeignLock, PIPFILE_LOCK, POETRY_LOCK};
 use super::local_venv::LocalVenv;
 use super::pylock::{self, PYLOCK_TOML};
 use super::pyproject::{self, PYPROJECT_TOML, get, get_array, get_str, read_toml};
+use crate::environment::conda::is_conda_environment_file;
+use crate::environment::resolve_file;
 
 pub(super) const UV_LOCK: &str = "uv.lock";
 pub(super) const REQUIREMENTS_TXT: &str = "requirements.txt";
 const SETUP_PY: &str = "setup.py";
 const UV_TOML: &str = "uv.toml";
 const PYTHON_VERSION_FILE: &str = ".python-version";
+/// The Python 3 version that is suggested for a host without one, unless the project wants another.
+const SUGGESTED_PYTHON_MINOR: u32 = 12;
+const CONDA_HINT: &str = "pass it to --conda, or to 'conda' in a batch file";
 /// Maximum number of files that one call of [`hash_files`] covers.
 const MAX_HASHED_FILES: usize = 1_000;
 
@@ -47,9 +54,9 @@ pub struct PythonDependencies {
     pub(super) dependency_dir: PathBuf,
     /// The content of `pyproject.toml`.
     pub(super) pyproject: Value,
-    /// The names of the dependency files that uv reads directly: `uv.lock`, `pylock.toml`, or any of `pyproject.toml`
-    /// and `requirements.txt`.
-    pub(super) uv_input_files: Vec<&'static str>,
+    /// The names of the dependency files that uv reads directly: `uv.lock`, `pylock.toml`, any of `pyproject.toml` and
+    /// `requirements.txt`, or the file that the job names.
+    pub(super) uv_input_files: Vec<String>,
     /// The content of `pylock.toml`. `None` if there is none, or if `uv.lock` takes precedence.
     pub(super) pylock: Option<Value>,
     pub(super) private_indexes: PrivateIndexes,
@@ -60,6 +67,8 @@ pub struct PythonDependencies {
     /// Whether any package may be installed from a directory on this machine. If not, a host's cached environment needs
     /// no additions, and uv need not run.
     pub(super) may_have_local_packages: bool,
+    /// Whether the job has a conda environment too.
+    has_conda: bool,
     requires_python: Option<VersionSpecifiers>,
     /// The name of the file that `requires_python` comes from.
     requires_python_source: &'static str,
@@ -73,12 +82,51 @@ pub struct PythonDependencies {
 }
 
 impl PythonDependencies {
-    pub fn read(project_root: &Path) -> Result<Self, Error> {
+    /// Reads the dependency files of a job that has a Python environment.
+    pub fn for_job(project_root: &Path, job: &Job) -> Result<Self, Error> {
         let project_root =
             fs::canonicalize(project_root).map_err(|error| Error::usage(error_with_path(project_root, &error)))?;
+        let mut dependencies = match &job.venv_file {
+            Some(name) => Self::read_requirements_file(&project_root, name)?,
+            None => Self::read_project(&project_root)?,
+        };
+        dependencies.has_conda = !job.conda.is_empty();
+        Ok(dependencies)
+    }
+
+    /// Takes the packages from the named file alone. The project still decides the version of Python.
+    fn read_requirements_file(project_root: &Path, name: &str) -> Result<Self, Error> {
+        let path = resolve_file(project_root, name);
+        if is_conda_environment_file(name) {
+            return Err(Error::usage(format!("{} is not a requirements file", printable(name))).with_hint(CONDA_HINT));
+        }
+        if !path.is_file() {
+            return Err(Error::usage(format!("the requirements file '{}' does not exist", printable(name))));
+        }
+        let path = path.strip_prefix(project_root).unwrap_or(&path);
+        // The file may install the project, as `-e .` does.
+        let paths = [PYPROJECT_TOML, SETUP_PY, "setup.cfg", UV_TOML].map(PathBuf::from);
+        let files = hash_files(project_root, paths.into_iter().chain([path.to_owned()]).collect())?;
+        let key = BlobId::of_parts([&files.hash.0[..], path.as_os_str().as_bytes()]);
+        Ok(Self {
+            key,
+            previous_key: key,
+            legacy_key: key,
+            pyproject: Value::Table(toml::Table::new()),
+            uv_input_files: vec![path.to_string_lossy().into_owned()],
+            private_indexes: PrivateIndexes::find(&files.requirements, |name| std::env::var(name).ok()),
+            foreign_lock: None,
+            is_installable_package: false,
+            may_have_local_packages: files.may_refer_to_package_dirs,
+            local_venv_name_and_packages: None,
+            ..Self::read_from_dir(project_root, project_root)?
+        })
+    }
+
+    fn read_project(project_root: &Path) -> Result<Self, Error> {
         let nearest_pyproject_dir = project_root.ancestors().find(|ancestor| ancestor.join(PYPROJECT_TOML).is_file());
-        for dependency_dir in [project_root.as_path()].into_iter().chain(nearest_pyproject_dir) {
-            let dependencies = Self::read_from_dir(&project_root, dependency_dir)?.with_pylock()?;
+        for dependency_dir in [project_root].into_iter().chain(nearest_pyproject_dir) {
+            let dependencies = Self::read_from_dir(project_root, dependency_dir)?.with_pylock()?;
             if !dependencies.uv_input_files.is_empty()
                 || dependencies.is_installable_package
                 || dependency_dir.join(PIPFILE_LOCK).is_file()
@@ -86,9 +134,10 @@ impl PythonDependencies {
                 return Ok(dependencies);
             }
         }
-        let hint = match ForeignLock::read(&project_root) {
-            Some(lock) => lock.missing_dependency_file_hint(),
-            None => pylock::named_lock_warning(&project_root).unwrap_or_else(|| {
+        let hint = match (ForeignLock::read(project_root), find_conda_environment_file(project_root)) {
+            (Some(lock), _) => lock.missing_dependency_file_hint(),
+            (None, Some(name)) => format!("{name} is a conda environment: {CONDA_HINT}"),
+            (None, None) => pylock::named_lock_warning(project_root).unwrap_or_else(|| {
                 format!("list the dependencies in {REQUIREMENTS_TXT}, for example with 'pip freeze'")
             }),
         };
@@ -160,6 +209,7 @@ impl PythonDependencies {
         let pinned_version_numbers =
             pinned_version_text.split(|c: char| !c.is_ascii_digit()).filter_map(|number| number.parse().ok());
         let previous_key = key_hasher.finish();
+        let input_files = if has_uv_lock { vec![UV_LOCK] } else { input_files_in_dir };
         Ok(Self {
             key: BlobId::of(previous_key),
             previous_key,
@@ -168,7 +218,8 @@ impl PythonDependencies {
             legacy_key: legacy_key_files.hash,
             project_root: project_root.to_owned(),
             dependency_dir: dependency_dir.to_owned(),
-            uv_input_files: if has_uv_lock { vec![UV_LOCK] } else { input_files_in_dir },
+            uv_input_files: input_files.into_iter().map(str::to_owned).collect(),
+            has_conda: false,
             may_have_local_packages: is_installable_package
                 || legacy_key_files.may_refer_to_package_dirs
                 || additional_files.may_refer_to_package_dirs
@@ -200,7 +251,7 @@ impl PythonDependencies {
         }
         Ok(Self {
             key: BlobId::of_parts([self.key, files.hash]),
-            uv_input_files: vec![PYLOCK_TOML],
+            uv_input_files: vec![PYLOCK_TOML.to_owned()],
             pylock: Some(lock),
             foreign_lock: None,
             local_venv_name_and_packages: None,
@@ -220,8 +271,8 @@ impl PythonDependencies {
     }
 
     /// Returns the name of the dependency file that messages refer to.
-    pub fn main_file_name(&self) -> &'static str {
-        match (self.uv_input_files.last().copied(), &self.foreign_lock) {
+    pub fn main_file_name(&self) -> &str {
+        match (self.uv_input_files.last().map(String::as_str), &self.foreign_lock) {
             (None | Some(PYPROJECT_TOML), Some(lock)) => lock.file_name,
             (Some(file), _) => file,
             (None, None) if self.dependency_dir.join(SETUP_PY).is_file() => SETUP_PY,
@@ -242,16 +293,20 @@ impl PythonDependencies {
         }
         if self.uv_input_files.is_empty()
             && self.foreign_lock.is_none()
-            && self.dependency_dir.join("environment.yml").exists()
+            && !self.has_conda
+            && let Some(name) = find_conda_environment_file(&self.dependency_dir)
         {
             return Some(format!(
-                "Titan does not read environment.yml; if tasks need its packages, list them in {REQUIREMENTS_TXT}"
+                "the Python environment does not include {name}; if tasks need its packages, {CONDA_HINT}"
             ));
         }
         if self.foreign_lock.is_none() && self.uv_input_files != [UV_LOCK] {
             return pylock::named_lock_warning(&self.dependency_dir);
         }
-        self.foreign_lock.as_ref().filter(|_| !self.uv_input_files.contains(&REQUIREMENTS_TXT))?.warning()
+        self.foreign_lock
+            .as_ref()
+            .filter(|_| !self.uv_input_files.iter().any(|name| name == REQUIREMENTS_TXT))?
+            .warning()
     }
 
     /// Returns the value for uv's `--python` option, which selects a local interpreter.
@@ -285,10 +340,28 @@ impl PythonDependencies {
                 }
                 _ => "the host has no python3".to_owned(),
             };
-            Error::usage(message).with_hint(
-                "install it there, for example with 'uv python install', or load it with the host's 'setup' key",
-            )
+            let package = self.conda_python_package();
+            Error::usage(message).with_hint(format!(
+                "install it with --conda '{package}' (in a batch file, conda = [\"{package}\"]), or load it with the \
+                 host's 'setup' key"
+            ))
         })
+    }
+
+    /// Returns the conda package of a suitable interpreter.
+    fn conda_python_package(&self) -> String {
+        let pinned_minor = self.pinned_version.get(1).copied();
+        let is_allowed = |minor: &u32| {
+            // conda installs the latest patch release.
+            let version = Version::new([3, u64::from(*minor), 99]);
+            self.requires_python.as_ref().is_none_or(|allowed_versions| allowed_versions.contains(&version))
+        };
+        let mut minors =
+            pinned_minor.into_iter().chain(SUGGESTED_PYTHON_MINOR..20).chain((0..SUGGESTED_PYTHON_MINOR).rev());
+        match (minors.find(is_allowed), &self.requires_python) {
+            (None, Some(allowed_versions)) => format!("python{allowed_versions}").replace(' ', ""),
+            (minor, _) => format!("python=3.{}", minor.unwrap_or(SUGGESTED_PYTHON_MINOR)),
+        }
     }
 
     /// Returns a warning if `python` is not the version that `uv run` would use.
@@ -302,6 +375,10 @@ impl PythonDependencies {
             )
         })
     }
+}
+
+fn find_conda_environment_file(directory: &Path) -> Option<&'static str> {
+    ["environment.yml", "environment.yaml"].into_iter().find(|name| directory.join(name).is_file())
 }
 
 fn parse_requires_python(text: Option<&str>, file_name: &str) -> Result<Option<VersionSpecifiers>, Error> {
@@ -415,7 +492,7 @@ mod tests {
                 ("more/base.txt", "-c../pins.txt\n-r base.txt"),
                 ("pins.txt", pins),
             ];
-            PythonDependencies::read(create_project(&files).path()).unwrap().key
+            PythonDependencies::read_project(create_project(&files).path()).unwrap().key
         };
         assert_eq!(key_for("six==1"), key_for("six==1"));
         assert_ne!(key_for("six==1"), key_for("six==2"));
@@ -426,7 +503,8 @@ mod tests {
         // The legacy key hashes each file's path followed by its content, and does not cover `setup.py`.
         let legacy_key = BlobId::of(BlobId::of("requirements.txtsix"));
         let dependencies =
-            PythonDependencies::read(create_project(&[(REQUIREMENTS_TXT, "six"), (SETUP_PY, "")]).path()).unwrap();
+            PythonDependencies::read_project(create_project(&[(REQUIREMENTS_TXT, "six"), (SETUP_PY, "")]).path())
+                .unwrap();
         assert!(dependencies.matches_key(legacy_key));
         assert_ne!(dependencies.key, legacy_key);
         let previous_key = BlobId::of_parts([legacy_key, BlobId::of(BlobId::of(SETUP_PY))]);
@@ -437,19 +515,22 @@ mod tests {
     #[test]
     fn pyproject_without_project_table_is_not_passed_to_uv() {
         let root = create_project(&[(PYPROJECT_TOML, "[tool.ruff]\n"), (REQUIREMENTS_TXT, "six")]);
-        assert_eq!(PythonDependencies::read(root.path()).unwrap().uv_input_files, [REQUIREMENTS_TXT]);
-        let error = PythonDependencies::read(create_project(&[(PYPROJECT_TOML, "[tool.ruff]\n")]).path()).unwrap_err();
+        assert_eq!(PythonDependencies::read_project(root.path()).unwrap().uv_input_files, [REQUIREMENTS_TXT]);
+        let error =
+            PythonDependencies::read_project(create_project(&[(PYPROJECT_TOML, "[tool.ruff]\n")]).path()).unwrap_err();
         assert!(error.problem.contains("found no uv.lock"), "{error}");
     }
 
     #[test]
     fn conda_environment_file_warns_unless_requirements_file_exists() {
         let warning = |other_file| {
-            PythonDependencies::read(create_project(&[("environment.yml", ""), (other_file, "setuptools")]).path())
-                .unwrap()
-                .unsupported_file_warning()
+            PythonDependencies::read_project(
+                create_project(&[("environment.yml", ""), (other_file, "setuptools")]).path(),
+            )
+            .unwrap()
+            .unsupported_file_warning()
         };
-        assert!(warning(SETUP_PY).unwrap().contains("does not read environment.yml"));
+        assert!(warning(SETUP_PY).unwrap().contains("does not include environment.yml"));
         assert_eq!(warning(REQUIREMENTS_TXT), None);
     }
 
@@ -465,7 +546,7 @@ mod tests {
             (PYPROJECT_TOML, "[project]\nrequires-python = '>=3.10,!=3.13.*'"),
             (PYTHON_VERSION_FILE, "3.11\n"),
         ]);
-        let dependencies = PythonDependencies::read(root.path()).unwrap();
+        let dependencies = PythonDependencies::read_project(root.path()).unwrap();
         let choose = |minors: &[u32]| {
             dependencies
                 .choose_interpreter(&minors.iter().copied().map(python).collect::<Vec<_>>())
