@@ -65,11 +65,22 @@ install_test_programs() {
         mkdir -p "$tools/bin"
         ln -sf ../uv/bin/uv "$tools/bin/uv"
     fi
+    command -v micromamba >/dev/null || install_micromamba
     compgen -G "$TITAN_TEST_WHEELS/numpy-*" >/dev/null ||
         /usr/bin/python3 -m pip download --quiet --only-binary :all: --dest "$TITAN_TEST_WHEELS" 'numpy==2.2.*'
     compgen -G "$TITAN_TEST_WHEELS/setuptools-*" >/dev/null ||
         /usr/bin/python3 -m pip download --quiet --only-binary :all: --dest "$TITAN_TEST_WHEELS" 'setuptools==80.*'
     .ci/roots busybox
+}
+
+# Debian 12 has no package of micromamba, so this takes its makers' executable.
+install_micromamba() {
+    local platform=linux-64 hash=366cd9cd8be14df1ab8ed50352a82111082a36686b2d389fdb79a92c3fafb3e3
+    [ "$(uname -m)" != aarch64 ] || platform=linux-aarch64 hash=9f93b974adcb4d166996af969b6cd371287d1a3e52733704727884d9b74cb7a7
+    curl --fail --silent --show-error --location --output "$tools/micromamba" \
+        "https://github.com/mamba-org/micromamba-releases/releases/download/2.9.0-0/micromamba-$platform"
+    echo "$hash  $tools/micromamba" | sha256sum --check --quiet
+    install "$tools/micromamba" "$tools/bin/micromamba"
 }
 
 # Builds everything that tests run, so that nothing is compiled beside them.

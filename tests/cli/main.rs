@@ -41,6 +41,8 @@ mod checkpoints;
 #[cfg(target_os = "linux")]
 mod cluster;
 #[cfg(target_os = "linux")]
+mod conda;
+#[cfg(target_os = "linux")]
 mod config_files;
 #[cfg(target_os = "linux")]
 mod control;
@@ -157,7 +159,6 @@ mod transfers;
 mod unresponsive_hosts;
 #[cfg(target_os = "linux")]
 mod untrusted_hosts;
-#[cfg(target_os = "linux")]
 mod venv;
 
 /// Makes it visible in the test results that the Linux-only modules above were skipped.

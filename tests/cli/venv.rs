@@ -5,6 +5,7 @@
 //! package `greet`, whose command prints its name and version.
 
 mod installation;
+mod per_job;
 
 use titan_prerequisites::require_programs;
 use titan_tests::project_fixtures::setuptools_wheel;

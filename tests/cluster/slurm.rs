@@ -7,6 +7,7 @@
 use std::collections::BTreeSet;
 
 use titan_prerequisites::require_programs;
+use titan_tests::conda_channel::CondaChannel;
 use titan_tests::project_fixtures::numpy_wheel_dir;
 use titan_tests::slurm_cluster::SlurmCluster;
 use titan_tests::test_env::{ProcessOutput, TestProcess, WAIT_TIMEOUT};
@@ -199,6 +200,18 @@ fn synced_project_runs_in_venv_and_supports_fetch() {
         .run_titan(&["map", "--slurm=-c 1", "--gpus", "1", "echo", ":::", "1"])
         .assert_exit_code(EXIT_USAGE)
         .assert_stderr_contains("add --gres=gpu:1");
+    slurm.wait_for_no_jobs();
+}
+
+#[test]
+fn nodes_use_conda_environment_that_is_installed_once() {
+    let Some(slurm) = SlurmCluster::start(2) else { return };
+    let home = slurm.env().home();
+    let Some(channel) = CondaChannel::replace_conda_forge(&home, &home.join("channels")) else { return };
+    channel.add_program("greet 1", &[]);
+    let args = ["map", "--slurm=-c 1 -N 2", "--conda", "greet", "-n0", "greet", ":::", "1", "2", "3"];
+    let output = slurm.run_titan(&args).assert_exit_code(0);
+    assert_eq!(output.assert_stderr_count(1, "installing").stdout_text(), "greet 1\n".repeat(3));
     slurm.wait_for_no_jobs();
 }
 

@@ -24,6 +24,7 @@ macro_rules! page_tests {
 page_tests! {
     readme: "README.md" at ssh_hosts,
     tutorial: "docs/tutorial.md" at ssh_hosts,
+    conda: "docs/guides/conda.md" at ssh_hosts,
     control: "docs/guides/control.md" at ssh_hosts,
     data: "docs/guides/data.md" at ssh_hosts,
     detach: "docs/guides/detach.md" at ssh_hosts,

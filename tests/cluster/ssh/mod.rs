@@ -7,6 +7,7 @@
 mod advertise;
 mod batch;
 mod cleanup;
+mod conda;
 mod connection_modes;
 mod detach;
 mod explore;

@@ -9,19 +9,18 @@ use titan_tests::test_cluster::{CLEANUP_TIMEOUT, ClusterFileBuilder, TestCluster
 use titan_tests::test_env::ProcessOutput;
 use titan_tests::testbed::HostSpec;
 
+/// Returns the directory of the root file system `name`, or `None` if the test is skipped.
+pub(super) fn find_rootfs(name: &str) -> Option<PathBuf> {
+    let root =
+        std::env::var_os("TITAN_TEST_ROOTS").map(|dir| PathBuf::from(dir).join(name)).filter(|root| root.is_dir());
+    let requirement = format!("the root file system {name} in $TITAN_TEST_ROOTS (.ci/roots)");
+    titan_prerequisites::require(root.is_some(), &requirement).then_some(root)?
+}
+
 /// Starts a cluster with two hosts: `old`, which uses the root file system `name`, and `new`, which has the default
 /// configuration. Returns `None` if the test is skipped.
 fn start_cluster_with_rootfs(name: &str) -> Option<TestCluster> {
-    let root = std::env::var_os("TITAN_TEST_ROOTS")
-        .map(|roots_dir| PathBuf::from(roots_dir).join(name))
-        .filter(|root| root.is_dir());
-    if !titan_prerequisites::require(
-        root.is_some(),
-        &format!("the root file system {name} in $TITAN_TEST_ROOTS (.ci/roots)"),
-    ) {
-        return None;
-    }
-    start_cluster_with([HostSpec::new("old").chroot(root?), HostSpec::new("new")])
+    start_cluster_with([HostSpec::new("old").chroot(find_rootfs(name)?), HostSpec::new("new")])
 }
 
 fn file_size(path: &Path) -> u64 {

@@ -26,6 +26,7 @@
 pub mod benchmark;
 pub mod browser;
 pub mod budget;
+pub mod conda_channel;
 pub mod explore_page;
 mod failure_report;
 pub mod fault_case;

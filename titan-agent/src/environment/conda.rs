@@ -1,6 +1,7 @@
 //! Installs conda environments, with the micromamba and the list of packages that the client has chosen.
 
 use std::collections::BTreeSet;
+use std::ffi::OsStr;
 use std::fmt::Write;
 use std::fs::{self, Permissions};
 use std::io;
@@ -26,6 +27,13 @@ const PACKAGE_ACTIVATION_FILE: &str = ".titan-activate-packages";
 /// The time in which a host must download its smallest package, to count as connected to the channels.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(8);
 
+/// Prints a text such as `Linux 6.1.0 x86_64 glibc 2.36`. On a host without `getconf`, the library prints its version.
+const DESCRIBE_PLATFORM_SCRIPT: &str = r#"uname -srm || exit
+exec 2>/dev/null
+getconf GNU_LIBC_VERSION || for libc in /lib64/libc.so.6 /lib/*/libc.so.6; do
+    "$libc" | sed -n '1s/.* release version /glibc /p'
+done
+true"#;
 /// Defines `micromamba` for a script whose arguments start with the environment and its [`WORK_DIR`].
 ///
 /// micromamba writes to its home directory, so it gets a temporary one. Its own locks hang on some NFS servers.
@@ -54,7 +62,7 @@ cat .messages.txt 2>/dev/null
 exit $status"#;
 
 pub(crate) fn describe_platform() -> io::Result<HostPlatform> {
-    let output = ScriptRunner::default().run("uname -srm && { getconf GNU_LIBC_VERSION 2>/dev/null || :; }", &[])?;
+    let output = ScriptRunner::default().run(DESCRIBE_PLATFORM_SCRIPT, &[])?;
     let mut words = output.split_whitespace();
     let [system, release, machine, _, glibc_version] = std::array::from_fn(|_| words.next().unwrap_or_default());
     let number = |version: &str, index| version.split(|c: char| !c.is_ascii_digit()).nth(index)?.parse().ok();
@@ -152,7 +160,7 @@ impl CondaInstaller {
     /// Installs the packages into the open environment, and makes it available to tasks.
     pub(crate) fn finish(&mut self, variables: &[(String, String)], store_dirs: &[PathBuf]) -> io::Result<()> {
         let pending = self.pending.take().ok_or_else(not_open_error)?;
-        pending.install_packages(store_dirs)?;
+        pending.install_packages(store_dirs).map_err(|error| mention_low_space(error, &pending.work_dir))?;
         pending.write_activation(variables)?;
         cache::force_remove(&pending.work_dir);
         pending.run_post_link_scripts()?;
@@ -219,9 +227,17 @@ impl PendingConda {
     }
 
     /// Runs `script` in the activated environment, whose path precedes the `arguments`.
-    fn run_activated(&self, script: &str, arguments: &[&dyn AsRef<std::ffi::OsStr>]) -> io::Result<String> {
+    fn run_activated(&self, script: &str, arguments: &[&dyn AsRef<OsStr>]) -> io::Result<String> {
         let script = format!("TITAN_CONDA=$1; . \"$1/{CONDA_ACTIVATION_FILE}\" || exit\n{script}");
         self.scripts.run(&script, &[&[&self.installation.path as _], arguments].concat())
+    }
+}
+
+/// micromamba does not say why a write has failed.
+fn mention_low_space(error: io::Error, dir: &Path) -> io::Error {
+    match rustix::fs::statvfs(dir).map(|stats| stats.f_bavail.saturating_mul(stats.f_frsize) >> 20) {
+        Ok(free_mib @ ..1024) => io::Error::other(format!("{error}; the disk has only {free_mib} MiB free")),
+        _ => error,
     }
 }
 
@@ -231,5 +247,5 @@ fn url_with_hash(package: &CondaPackage) -> Option<String> {
 
 fn find_blob(store_dirs: &[PathBuf], blob: BlobId) -> io::Result<PathBuf> {
     let mut paths = store_dirs.iter().map(|dir| store::blob_path(dir, blob));
-    paths.find(|path| Path::exists(path)).ok_or_else(|| io::Error::other("a package was removed from the cache"))
+    paths.find(|path| path.exists()).ok_or_else(|| io::Error::other("a package was removed from the cache"))
 }

@@ -87,10 +87,7 @@ impl FinalReport<'_> {
             return Some(format!("if a task may leave an output out, declare it as {OPTIONAL_PATH_SYNTAX}"));
         }
         let stderr = progress.failure_examples.get(reason).map(|example| example.stderr).unwrap_or_default();
-        // Shells print `sh: 1: NAME: not found` or `bash: NAME: command not found`.
-        let is_from_shell = |line: &str| line.ends_with(": not found") || line.ends_with(": command not found");
-        let lacks_program = reason.kind() == FailureKind::CommandNotFound || stderr.lines().any(is_from_shell);
-        if lacks_program && job.service.is_none() && !batch.cluster.is_local() {
+        if job.service.is_none() && missing_program(reason, &stderr).is_some_and(|name| !name.contains('/')) {
             let setting =
                 if matches!(batch.kind, BatchKind::File(_)) { "conda = [\"PACKAGE\"]" } else { "--conda PACKAGE" };
             return Some(format!("to install a program on the hosts, start a new batch with {setting}"));
@@ -146,4 +143,14 @@ impl FinalReport<'_> {
         scripts::suggest_bash(batch, job, &format!("{reason}\n{}", example.stderr))
             .or_else(|| missing_file_hint::suggest(batch, job, &example))
     }
+}
+
+/// Returns the name of the program that the agent or the task's shell did not find.
+fn missing_program<'t>(reason: &'t FailureReason, stderr: &'t str) -> Option<&'t str> {
+    if reason.kind() == FailureKind::CommandNotFound {
+        return reason.split(':').next();
+    }
+    // Shells print `sh: 1: NAME: not found` or `bash: NAME: command not found`.
+    let line = stderr.lines().next_back()?;
+    line.strip_suffix(": not found").or_else(|| line.strip_suffix(": command not found"))?.rsplit(": ").next()
 }

@@ -59,8 +59,11 @@ pub fn require_programs(programs: &[&str]) -> bool {
 
 /// Returns the command that installs `programs` on Debian.
 fn install_command(programs: &[&str]) -> String {
-    // Debian 12 has no package of uv.
+    // Debian 12 has no package of uv or micromamba.
     let needs_uv = programs.contains(&"uv");
+    if programs.contains(&"micromamba") {
+        return ".ci/run install".to_owned();
+    }
     let mut packages: Vec<&str> = programs.iter().copied().map(debian_package).collect();
     packages.dedup();
     format!("apt install {}{}", packages.join(" "), if needs_uv { " && pipx install uv" } else { "" })

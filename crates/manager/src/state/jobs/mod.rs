@@ -136,8 +136,7 @@ impl JobTable {
             spec.service.is_some() || spec.dependencies.iter().any(|dependency| self[dependency.job].involves_service);
         let raises = schedule.memory_raises.remove(&job).unwrap_or_default();
         let row_table = spec.row_limits.clone().map(|source| Box::new(RowTable::new(source, raises)));
-        let mut excluded_hosts = schedule.hosts.excluded_by_job.remove(&job).unwrap_or_default();
-        excluded_hosts.extend(spec.excluded_hosts.clone());
+        let excluded_hosts = spec.excluded_hosts.clone();
         self.jobs.push(ManagedJob {
             spec: JobSpec { is_closed: false, task_count: 0, ..spec },
             tasks: TaskList::default(),
@@ -152,9 +151,9 @@ impl JobTable {
             satisfied_prefix_len: 0,
             durations: TaskDurations::default(),
             run_times: (Duration::ZERO, 0),
-            excluded_hosts: BTreeMap::new(),
+            excluded_hosts,
         });
-        for (host, reason) in excluded_hosts {
+        for (host, reason) in schedule.hosts.excluded_by_job.remove(&job).unwrap_or_default() {
             self.exclude_host(job, host, reason);
         }
         for duration in schedule.durations.remove(&job).unwrap_or_default().samples() {
@@ -449,7 +448,10 @@ impl JobTable {
             self.jobs.iter().map(|job| job.durations.queue_depth(self.max_round_trip)).max().unwrap_or(1);
         assert_eq!(self.max_queue_depth(), max_queue_depth, "the maximum queue depth");
         for (host, job_count) in &self.failed_setup_counts {
-            let failing_count = self.jobs.iter().filter(|job| job.excluded_hosts.contains_key(host)).count();
+            let has_failed = |job: &&ManagedJob| {
+                job.excluded_hosts.contains_key(host) && !job.spec.excluded_hosts.contains_key(host)
+            };
+            let failing_count = self.jobs.iter().filter(has_failed).count();
             assert_eq!(*job_count, failing_count, "jobs whose setup fails on {host:?}");
         }
         assert!(self.finish_events.is_empty(), "unprocessed finish events");

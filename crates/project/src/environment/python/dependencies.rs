@@ -16,6 +16,7 @@ use titan_spec::batch::Job;
 use toml::Value;
 
 use super::credentials::PrivateIndexes;
+use super::file_hashes::{SETUP_PY, guess_requirements_paths, hash_files, hash_files_and_requirements};
 use super::foreign_lock::{ForeignLock, PIPFILE_LOCK, POETRY_LOCK};
 use super::local_venv::LocalVenv;
 use super::pylock::{self, PYLOCK_TOML};
@@ -25,14 +26,11 @@ use crate::environment::resolve_file;
 
 pub(super) const UV_LOCK: &str = "uv.lock";
 pub(super) const REQUIREMENTS_TXT: &str = "requirements.txt";
-const SETUP_PY: &str = "setup.py";
 const UV_TOML: &str = "uv.toml";
 const PYTHON_VERSION_FILE: &str = ".python-version";
 /// The Python 3 version that is suggested for a host without one, unless the project wants another.
 const SUGGESTED_PYTHON_MINOR: u32 = 12;
 const CONDA_HINT: &str = "pass it to --conda, or to 'conda' in a batch file";
-/// Maximum number of files that one call of [`hash_files`] covers.
-const MAX_HASHED_FILES: usize = 1_000;
 
 /// The dependency files and settings from which a project's environment is built.
 #[derive(Debug)]
@@ -106,7 +104,7 @@ impl PythonDependencies {
         let path = path.strip_prefix(project_root).unwrap_or(&path);
         // The file may install the project, as `-e .` does.
         let paths = [PYPROJECT_TOML, SETUP_PY, "setup.cfg", UV_TOML].map(PathBuf::from);
-        let files = hash_files(project_root, paths.into_iter().chain([path.to_owned()]).collect())?;
+        let files = hash_files_and_requirements(project_root, paths.into(), Some(path))?;
         let key = BlobId::of_parts([&files.hash.0[..], path.as_os_str().as_bytes()]);
         Ok(Self {
             key,
@@ -392,83 +390,6 @@ fn local_package_dirs(lock: &Value) -> impl Iterator<Item = &str> {
     get_array(lock, "package")
         .iter()
         .filter_map(|package| get_str(package, "source.editable").or_else(|| get_str(package, "source.directory")))
-}
-
-/// Guesses the paths of the requirements files that a build backend may read. The paths need not exist.
-///
-/// Each `*.txt` or `*.in` name in the package's build configuration yields two guesses. For example, `base.txt` yields
-/// `base.txt` and `requirements/base.txt`.
-fn guess_requirements_paths(directory: &Path) -> Vec<PathBuf> {
-    let read = |name| String::from_utf8_lossy(&fs::read(directory.join(name)).unwrap_or_default()).into_owned();
-    let configuration = [PYPROJECT_TOML, SETUP_PY, "setup.cfg"].map(read).join("\n");
-    let tokens = configuration.split(|c: char| c.is_whitespace() || "'\":,".contains(c)).map(Path::new);
-    let names = tokens.filter(|path| has_requirements_extension(path));
-    names.flat_map(|name| [name.to_owned(), Path::new("requirements").join(name)]).collect()
-}
-
-fn has_requirements_extension(path: &Path) -> bool {
-    path.extension().is_some_and(|extension| extension == "txt" || extension == "in")
-}
-
-struct HashedFiles {
-    hash: BlobId,
-    /// Whether the files may refer to a package in a local directory.
-    may_refer_to_package_dirs: bool,
-    /// The concatenated text of the requirements files.
-    requirements: String,
-}
-
-/// Hashes the files at `pending_paths`, which are relative to `directory`.
-///
-/// Also hashes the local files that they refer to: included requirements files, wheels, and the metadata of local
-/// packages. Missing files are skipped.
-fn hash_files(directory: &Path, mut pending_paths: Vec<PathBuf>) -> Result<HashedFiles, Error> {
-    let mut hashes = BTreeMap::new();
-    let mut may_refer_to_package_dirs = false;
-    let mut requirements = String::new();
-    while let Some(path) = pending_paths.pop().filter(|_| hashes.len() < MAX_HASHED_FILES) {
-        let Ok(canonical_path) = fs::canonicalize(directory.join(&path)) else { continue };
-        if canonical_path.is_dir() {
-            may_refer_to_package_dirs = true;
-            pending_paths.extend([PYPROJECT_TOML, SETUP_PY, "setup.cfg"].map(|name| path.join(name)));
-        } else if canonical_path.is_file() && !hashes.contains_key(&canonical_path) {
-            let content = fs::read(&canonical_path).map_err(|error| Error::usage(error_with_path(&path, &error)))?;
-            // These markers appear in requirements such as `lib @ ../lib` or `lib @ file:///src/lib`.
-            may_refer_to_package_dirs |= ["file:", "@ .", "@ /"]
-                .iter()
-                .any(|marker| memchr::memmem::find(&content, marker.as_bytes()).is_some());
-            if has_requirements_extension(&path) {
-                // Stripping NUL bytes makes the ASCII text of a UTF-16 file readable.
-                let text = String::from_utf8_lossy(&content).replace(['\0', '\u{fffd}', '\u{feff}'], "");
-                requirements.extend([&text, "\n"]);
-                // A path is relative to the file that contains it: `-r base.txt` in `reqs/dev.txt` is `reqs/base.txt`.
-                pending_paths.extend(
-                    text.lines()
-                        .filter_map(guess_path_in_requirements_line)
-                        .map(|name| path.with_file_name("").join(name)),
-                );
-            }
-            hashes.insert(canonical_path, BlobId::of_parts([path.as_os_str().as_bytes(), &content]));
-        }
-    }
-    let mut hashes: Vec<_> = hashes.into_values().collect();
-    hashes.sort();
-    let hash = BlobId::of_parts(hashes);
-    Ok(HashedFiles { hash, may_refer_to_package_dirs, requirements })
-}
-
-/// Returns the path that a line of a requirements file may refer to. The path need not exist.
-///
-/// For example, `-r base.txt` yields `base.txt`, and `./lib[test]` yields `./lib`.
-fn guess_path_in_requirements_line(line: &str) -> Option<&str> {
-    let line = line.split('#').next()?.trim();
-    let option_value = ["--requirement", "--constraint", "--editable", "-r", "-c", "-e"]
-        .iter()
-        .find_map(|flag| line.strip_prefix(flag));
-    let path = option_value
-        .map(|rest| rest.trim_start_matches([' ', '=']))
-        .or_else(|| line.contains(['/', '.']).then_some(line))?;
-    path.split(['[', ';']).next().map(str::trim).filter(|path| !path.is_empty())
 }
 
 #[cfg(test)]

@@ -10,6 +10,7 @@
 //! This file sends the requests to the hosts, through a [`HelperClient`]. The submodules do the local work:
 //!
 //! - `dependencies`, `pyproject`, `pylock`, `foreign_lock`: read the project's dependency files.
+//! - `file_hashes`: hashes those files.
 //! - `local_venv`: reads the project's own virtual environment.
 //! - `target`: describes a *target*, the Python version and platform of a host.
 //! - `resolve`, `wheels`, `layer`: resolve the dependencies, unpack their wheels, and build the project layer.
@@ -26,6 +27,7 @@ mod backend;
 mod credentials;
 mod dependencies;
 mod external;
+mod file_hashes;
 mod foreign_lock;
 mod generated;
 mod layer;
