@@ -69,9 +69,8 @@ Common options:
   -o, --output <PATTERN>    File, directory or glob to download from each task
       --base <FILE>         File or directory to upload for all tasks
       --sync                Upload the current directory, and download what tasks write
-      --venv                Build the project's Python environment on each host
+      --venv[=<FILE>]       Build the project's Python environment on each host
       --conda <PACKAGE>     Install a conda package, such as ffmpeg=7, on each host
-      --workdir <DIR>       Working directory on every host
       --env <NAME[=VALUE]>  Environment variable for tasks
       --gpus <N>            Number of free GPUs to reserve per task
       --timeout <TIME>      Kill a task that runs longer than TIME, such as 30s or 2h
@@ -274,7 +273,7 @@ pub(crate) struct ProcessOptions {
     pub(crate) venv: Option<Option<String>>,
     /// Install a conda package such as ffmpeg=7 on the hosts, or the packages in a file such as environment.yml;
     /// requires micromamba on this machine. Can be repeated
-    #[arg(long, value_name = "PACKAGE|FILE")]
+    #[arg(long, value_name = "PACKAGE")]
     pub(crate) conda: Vec<String>,
     /// Choose the versions of the conda packages again, instead of using those of earlier batches
     #[arg(long, requires = "conda")]
