@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use titan_bench::{MetricSpec, Threshold};
 use titan_random::SeededRng;
+use titan_tests::conda_channel::CondaChannel;
 use titan_tests::testbed::Testbed;
 
 use crate::script::Shell;
@@ -48,11 +49,12 @@ const TRANSFERS: [[&str; 4]; 3] = [
 
 type Case = fn(&mut Suite<'_>, &Testbed) -> io::Result<()>;
 
-const CASES: [(&str, Case); 6] = [
+const CASES: [(&str, Case); 7] = [
     ("transfers", measure_transfers),
     ("render", measure_render),
     ("tasks", measure_short_tasks),
     ("mixed", measure_mixed_tasks),
+    ("environment", measure_cached_environment),
     ("commands", measure_detached_commands),
     ("reading", measure_reading),
 ];
@@ -132,6 +134,27 @@ fn measure_mixed_tasks(suite: &mut Suite<'_>, testbed: &Testbed) -> io::Result<(
     let value = round_trips(testbed, script)?;
     add_row(suite, "Short tasks beside device tasks", value, ("no latency", baseline), EXTRA_SHORT_TASK_ROUND_TRIPS);
     Ok(())
+}
+
+/// Compares a batch whose conda environment the hosts have cached with a batch that has none.
+fn measure_cached_environment(suite: &mut Suite<'_>, testbed: &Testbed) -> io::Result<()> {
+    let home = testbed.client().home();
+    let Some(channel) = CondaChannel::replace_conda_forge(&home, &home.join("channels")) else { return Ok(()) };
+    channel.add_real_micromamba();
+    channel.add("tool 1", &[("etc/conda/activate.d/tool.sh", "export TOOL=1")], &[]);
+    let with_environment = format!("titan map {HOSTS} --each-host --conda tool printenv TOOL");
+    let without_environment = format!("titan map {HOSTS} --each-host printenv HOME");
+    testbed.run_script(&with_environment)?;
+    let mut compare = |name| {
+        let run_both =
+            |_| Ok((testbed.run_script(&with_environment)?.seconds, testbed.run_script(&without_environment)?.seconds));
+        let samples = (0..5).map(run_both).collect::<io::Result<Vec<_>>>()?;
+        suite.add(MetricSpec::new(name, "s", "no environment", Threshold::Informational), &samples);
+        io::Result::Ok(())
+    };
+    compare("Cached environment, no latency")?;
+    testbed.client().add_latency(ROUND_TRIP, WIRE_PATH);
+    compare("Cached environment")
 }
 
 fn measure_detached_commands(suite: &mut Suite<'_>, testbed: &Testbed) -> io::Result<()> {
