@@ -7,8 +7,7 @@
 //! Each module depends only on modules in earlier layers.
 //!
 //! 1. Process and host utilities: `version` (build IDs), `env_vars` (internal environment variables), [`addresses`] (IP
-//!    addresses), `poll`, `suspension` (time spent suspended), `in_use_marker` (which agents use the host cache) and
-//!    `panics`.
+//!    addresses), `poll`, `suspension` (time spent suspended) and `panics`.
 //! 2. Decision logic without I/O: [`admission`] decides which manager to accept, and [`core`] is the state machine that
 //!    starts and stops attempts.
 //! 3. Resources: [`gpu`] (GPU detection and assignment) and `capacity` (limits on concurrent tasks).
@@ -31,7 +30,6 @@ mod environment;
 pub mod executable_cache;
 pub mod files;
 pub mod gpu;
-mod in_use_marker;
 mod kernel_executor;
 mod panics;
 mod poll;

@@ -80,6 +80,8 @@ pub enum HelperRequest {
     /// Installs the packages of [`Self::DownloadConda`], and makes the environment available to tasks. Answered by
     /// [`HelperReply::Done`].
     FinishConda { variables: Vec<(String, String)> },
+    /// Unlocks the open virtual environment without changing it. Not answered.
+    CloseVenv,
 }
 
 /// The names by which agents find an environment.

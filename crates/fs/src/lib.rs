@@ -7,11 +7,13 @@
 //! - [`temp_files`]: a batch's temporary files next to the user's files.
 //! - [`output`]: writes to a path that the user has chosen, which may be a pipe or a device.
 //! - [`private_dir`]: directories that no other user can have tampered with; [`cache`]: the host cache, which is one.
+//! - [`in_use`]: which processes use the host cache.
 
 #![forbid(unsafe_code)]
 
 pub mod cache;
 pub mod dir_locks;
+pub mod in_use;
 mod merge;
 pub mod output;
 mod path;

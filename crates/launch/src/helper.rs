@@ -101,6 +101,8 @@ impl HelperClient {
             Ok(value) => return Ok(value),
             Err(error) => error,
         };
+        // The end of its input makes the helper release its locks, for which other hosts may be waiting.
+        self.link.writer = Box::new(tokio::io::sink());
         let stderr = self.link.stderr.wait_for_text().await;
         Err(HelperError::ConnectionLost(stderr.trim().lines().next_back().map_or_else(|| error.to_string(), printable)))
     }

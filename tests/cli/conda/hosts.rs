@@ -4,7 +4,7 @@ use std::net::TcpListener;
 
 use rustix::process::Signal;
 use titan_tests::conda_channel::CondaChannel;
-use titan_tests::test_env::batches::spawn_titan;
+use titan_tests::test_env::batches::{read_stdout, spawn_titan};
 use titan_tests::test_env::{TestEnv, TestProcess, WAIT_TIMEOUT};
 use titan_tests::testbed::wait_until;
 
@@ -186,6 +186,27 @@ fn host_with_full_disk_or_long_path_is_skipped() {
         .assert_stderr_contains("on long: its path would be longer than 255 bytes")
         .assert_stderr_contains("on full: ");
     assert_eq!(output.assert_stderr_contains("MiB free").stdout_text(), "good\n".repeat(3));
+}
+
+#[test]
+fn clean_spares_caches_until_last_host_has_installed() {
+    let Some((env, channel)) = env_with_channel() else { return };
+    let post_link = format!("if [ -e ~/slow ]; then touch ~/started; {}; fi", env.blocking_script());
+    channel.add("data 1", &[("bin/.data-post-link.sh", &post_link)], &["greet"]);
+    write_hosts(&env, &[plain("fast"), plain("slow")]);
+    env.write("../slow/slow", "");
+    let mut process = spawn_titan(&env, "$titan map --cluster c.toml --each-host --conda data greet");
+    wait_until(WAIT_TIMEOUT, "only one host is still installing", || {
+        let links = env.run_sh("ls ../fast/.cache/titan/venvs").stdout_text();
+        env.path("../slow/started").exists() && links.contains("host-")
+    });
+    for (hosts, count) in [("--cluster c.toml", 2), ("--local", 1)] {
+        let report = env.run_titan(&format!("clean --caches {hosts}")).stdout_text();
+        assert_eq!(report.matches("a batch is running").count(), count, "{report}");
+    }
+    env.unblock_tasks();
+    process.wait().assert_exit_code(0);
+    assert_eq!(read_stdout(&env).matches("greet 1").count(), 2);
 }
 
 #[test]

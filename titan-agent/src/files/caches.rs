@@ -8,11 +8,11 @@ use std::time::Duration;
 
 use titan_blobs::unused::UnusedBlobs;
 use titan_fs::cache::{self, CacheEntry, ENVIRONMENTS_DIR};
+use titan_fs::in_use::CacheUsers;
 
 use super::pool::WorkspacePool;
 use super::{environment_cache, project_cache};
 use crate::executable_cache;
-use crate::in_use_marker::CacheUsers;
 
 /// One cache.
 #[derive(Debug)]

@@ -6,9 +6,9 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use titan_fs::cache::{self, COMPLETE_MARKER, CacheEntry};
+use titan_fs::in_use::CacheUsers;
 
 use super::walk::walk;
-use crate::in_use_marker::CacheUsers;
 
 /// An environment is removed after it has been unused for this long.
 const MAX_IDLE_TIME: Duration = Duration::from_hours(30 * 24);

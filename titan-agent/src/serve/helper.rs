@@ -12,6 +12,7 @@ use titan_blobs::download::{BlobDownloader, DownloadEvent};
 use titan_blobs::pins::BlobPin;
 use titan_blobs::{archive, store};
 use titan_fs::cache;
+use titan_fs::in_use::InUseMarker;
 use titan_proto::files::BlobId;
 use titan_proto::helper::{self, BlobEncoding, HelperReply, HelperRequest, NamedBlob};
 use titan_proto::{codec, compression};
@@ -36,7 +37,11 @@ pub(super) fn serve() -> io::Result<()> {
     let mut conda = CondaInstaller::default();
     let evictor = Arc::new(CacheEvictor::new(Vec::new()));
     let mut conda_blobs = PinnedCache::default();
+    let mut in_use_marker = None;
     while let Some(request) = read_request(&mut input)? {
+        if !matches!(request, HelperRequest::ListRetained { .. } | HelperRequest::DownloadRetained { .. }) {
+            in_use_marker.get_or_insert_with(InUseMarker::for_installation);
+        }
         let mut send = |reply: HelperReply| write_reply(&mut output, &reply);
         let final_reply = match request {
             HelperRequest::ListRetained { retention_key } => {
@@ -76,10 +81,12 @@ pub(super) fn serve() -> io::Result<()> {
             }),
             HelperRequest::BlobReply { .. } => Err(io::ErrorKind::InvalidData.into()),
             HelperRequest::FinishVenv => venv.finish().map(|()| HelperReply::Done),
+            HelperRequest::CloseVenv => {
+                venv = VenvInstaller::default();
+                continue;
+            }
             HelperRequest::DescribePlatform => conda::describe_platform().map(HelperReply::Platform),
             HelperRequest::OpenConda { id, setup, links } => {
-                // Holding two locks could deadlock with another batch.
-                venv = VenvInstaller::default();
                 evictor.keep_headroom(0);
                 cache::create_subdirectory("blobs").and_then(|dir| {
                     conda_blobs = PinnedCache::new(dir, &evictor);

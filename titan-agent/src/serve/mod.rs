@@ -17,7 +17,6 @@
 //! - `bridge`, `watcher`: the two supporting processes.
 //! - `socket`: the agent's Unix socket; `fd_passing`: sends the bridge's streams over that socket.
 //! - `host_environment`: the tasks' locale and the host's logout behavior; `logind`: parses the logind configuration.
-//! - `in_use_marker`: protects the host cache from `titan clean` on another machine.
 //! - `lease`: the pipe on which the agent reports lease renewals to the watcher.
 //! - `connection`: the I/O threads of one connection; `error`: the errors that stop the agent.
 //! - `helper`: answers one-off requests that need no running agent, such as installing a Python environment.

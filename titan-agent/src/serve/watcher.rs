@@ -17,12 +17,12 @@ use std::thread;
 use rustix::io::{FdFlags, fcntl_setfd};
 use rustix::process::{Pid, Signal, kill_process};
 use signal_hook::consts::{SIGHUP, SIGINT, SIGQUIT, SIGTERM};
+use titan_fs::in_use::InUseMarker;
 use titan_platform::{cgroup, child_exit, descriptors, executable, tree};
 
 use super::bridge::DETACHED_ARG;
 use super::lease::LeaseMonitor;
 use super::socket::AgentSocket;
-use crate::in_use_marker::InUseMarker;
 use crate::scratch::ScratchDirs;
 use crate::{env_vars, files};
 
@@ -76,7 +76,7 @@ pub(super) fn watch(socket: Option<&AgentSocket>) -> std::io::Result<ExitCode> {
     let signal_receiver = forward_termination_signals(Pid::from_child(&agent))?;
     redirect_stdio_to_null()?;
     announce_agent(lifeline.as_ref(), &agent.id().to_string());
-    let in_use_marker = InUseMarker::create(&scratch_id, agent.id());
+    let in_use_marker = InUseMarker::create(agent.id());
     ScratchDirs::remove_abandoned();
     files::retained::remove_expired();
     let agent_pid = agent.id();

@@ -18,7 +18,7 @@ runs_agent() {
 }
 
 # is_marked_in_use DIR
-# Succeeds if an agent has marked DIR as in use. On this machine, the mark holds while its process exists. An agent on
+# Succeeds if a process has marked DIR as in use. On this machine, the mark holds while it exists. A process on
 # another machine with the same home directory renews its mark every minute.
 is_marked_in_use() {
     _titan_machine="$(cat /proc/sys/kernel/random/boot_id 2>/dev/null) $(readlink /proc/self/ns/pid 2>/dev/null)"

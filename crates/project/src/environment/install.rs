@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use futures_util::future::{join_all, try_join_all};
 use titan_config::Error;
 use titan_config::cluster::{Host, Reach};
+use titan_fs::in_use::InUseMarker;
 use titan_launch::LaunchContext;
 use titan_launch::helper::{HelperClient, HelperError, storage_host};
 use titan_manager::LabelConstraint;
@@ -71,8 +72,11 @@ impl JobEnvironments {
         let launch_context = LaunchContext { reuses_logins: true, ..launch_context };
         let connections =
             self.machines(batch).into_iter().map(|machine| self.connect(machine, batch, &launch_context, reporter));
-        let machines: Vec<ConnectedMachine> = join_all(connections).await.into_iter().flatten().collect();
+        let mut machines: Vec<ConnectedMachine> = join_all(connections).await.into_iter().flatten().collect();
 
+        // This machine's cache holds the packages for the hosts. Each helper marks its own host's cache, and therefore
+        // stays connected until the last host has finished.
+        let _in_use_marker = InUseMarker::for_installation();
         let packages = PackageCache::new(&batch.root, batch_dir.path(), reporter);
         let conda_installers = self.solve_conda(batch, batch_dir, &machines, &packages, is_new_batch).await?;
         let installers: Vec<Installers<'_>> = (self.0.iter().zip(&dependencies))
@@ -85,7 +89,7 @@ impl JobEnvironments {
                 }),
             })
             .collect();
-        let installations = machines.into_iter().map(|machine| Box::pin(machine.install(&installers, batch, reporter)));
+        let installations = machines.iter_mut().map(|machine| Box::pin(machine.install(&installers, batch, reporter)));
         let skipped_hosts = try_join_all(installations).await?;
         drop(installers);
 
@@ -173,7 +177,7 @@ impl ConnectedMachine {
     /// Installs the environments that the machine needs. For each of the `installers`, returns the names of the hosts
     /// that cannot use its environment, with the reason.
     async fn install(
-        mut self,
+        &mut self,
         installers: &[Installers<'_>],
         batch: &Batch,
         reporter: InstallReporter<'_>,

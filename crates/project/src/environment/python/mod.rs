@@ -172,9 +172,9 @@ impl<'a> VenvInstaller<'a> {
             .await
     }
 
-    /// Adds this batch's project layer to an environment that the host has cached.
+    /// Adds this batch's project layer to an environment that the host has cached, and unlocks it.
     ///
-    /// Does nothing if the dependency files have changed since the batch stored its key, or if there are no local
+    /// Adds nothing if the dependency files have changed since the batch stored its key, or if there are no local
     /// packages.
     async fn add_layer_to_cached_environment(
         &self,
@@ -182,10 +182,10 @@ impl<'a> VenvInstaller<'a> {
         helper: &mut HelperClient,
         artifacts: &TargetArtifacts<'_>,
     ) -> Result<(), InstallError> {
-        if !self.dependencies.matches_layered_key(self.environment_key) || !self.dependencies.may_have_local_packages {
-            return Ok(());
-        }
-        let Some(layer) = artifacts.packed_layer().await? else { return Ok(()) };
+        let may_add_layer =
+            self.dependencies.matches_layered_key(self.environment_key) && self.dependencies.may_have_local_packages;
+        let layer = if may_add_layer { artifacts.packed_layer().await? } else { None };
+        let Some(layer) = layer else { return Ok(helper.send(&HelperRequest::CloseVenv).await?) };
         self.unpack(helper, host, layer).await?;
         match helper.request(&HelperRequest::FinishVenv, STEP_TIMEOUT).await {
             Err(HelperError::RequestFailed(reason)) => (self.reporter.warn)(&format!(

@@ -1,16 +1,20 @@
-//! Marks the host cache as in use, for `titan clean` on another machine that has the same home directory.
+//! Marks the host cache as in use, while an agent runs or an environment is being installed.
 //!
-//! Such a machine sees neither this one's processes nor, on many network file systems, its locks. The marker is
-//! therefore a file that is renewed periodically. `clean.sh` in `titan-launch` reads it, and so does an agent that
-//! evicts files from the cache.
+//! Another machine with the same home directory sees neither this one's processes nor, on many network file systems,
+//! its locks. The marker is therefore a file that is renewed periodically. `clean.sh` in `titan-launch` reads it, and
+//! so does an agent that evicts files from the cache.
 
 use std::fs;
+use std::hash::{BuildHasher, RandomState};
 use std::path::{Path, PathBuf};
 use std::sync::mpsc::{self, RecvTimeoutError, Sender};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, UNIX_EPOCH};
 
-use titan_fs::{cache, private_dir};
+use rustix::io::Errno;
+use rustix::process::{Pid, test_kill_process};
+
+use crate::{cache, private_dir};
 
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(60);
 
@@ -18,20 +22,23 @@ const RENEWAL_INTERVAL: Duration = Duration::from_secs(60);
 const MAX_AGE: Duration = Duration::from_mins(10);
 
 const FILE_PREFIX: &str = ".in-use-";
-/// Precedes the agent's start time at the end of the file name, in Unix seconds. Titan 0.5.0 and earlier omit both.
+/// Precedes the process's start time at the end of the file name, in Unix seconds. Titan 0.5.0 and earlier omit both.
 const START_PREFIX: &str = ".since-";
 
-/// The agents that use the cache.
+/// The processes that use the cache.
 #[derive(Debug, Default)]
-pub(crate) struct CacheUsers {
-    pub(crate) count: usize,
+pub struct CacheUsers {
+    /// The number of processes.
+    pub count: usize,
     /// Whether any is of Titan 0.5.0 or earlier. Such an agent neither pins blobs nor counts for `longest_run_time`.
-    pub(crate) has_old_release: bool,
-    pub(crate) longest_run_time: Duration,
+    pub has_old_release: bool,
+    /// The time since the oldest process started.
+    pub longest_run_time: Duration,
 }
 
 impl CacheUsers {
-    pub(crate) fn read() -> Self {
+    /// Reads the markers.
+    pub fn read() -> Self {
         let mut users = Self::default();
         for path in markers(&cache::preferred_dir()).filter(|path| !is_expired(path)) {
             users.count += 1;
@@ -51,16 +58,18 @@ fn unix_time() -> Duration {
 
 /// Keeps a marker file in the cache of the home directory until it is dropped. Other machines cannot see the fallback
 /// caches.
-pub(crate) struct InUseMarker(Option<(Sender<()>, JoinHandle<()>)>);
+#[derive(Debug)]
+pub struct InUseMarker(Option<(Sender<()>, JoinHandle<()>)>);
 
 impl InUseMarker {
-    /// Starts marking the cache for the agent with this PID. `scratch_id` makes the file's name unique.
-    pub(crate) fn create(scratch_id: &str, agent_pid: u32) -> Self {
+    /// Starts marking the cache for the process with this PID. Does not create the cache.
+    pub fn create(pid: u32) -> Self {
         let cache_dir = cache::preferred_dir();
-        let path = cache_dir.join(format!("{FILE_PREFIX}{scratch_id}{START_PREFIX}{}", unix_time().as_secs()));
+        let unique_id = RandomState::new().hash_one(pid);
+        let path = cache_dir.join(format!("{FILE_PREFIX}{unique_id:016x}{START_PREFIX}{}", unix_time().as_secs()));
         let (stop_tx, stop_rx) = mpsc::channel();
         let renew_until_stopped = move || {
-            let content = format!("{agent_pid} {}\n", machine_identity());
+            let content = format!("{pid} {}\n", machine_identity());
             // Errors are ignored, because a cache that cannot be written cannot be cleaned either.
             loop {
                 if private_dir::is_private(&cache_dir) {
@@ -73,9 +82,16 @@ impl InUseMarker {
             }
             let _ = fs::remove_file(path);
         };
-        // Without a thread to spare, the agent runs unprotected.
+        // Without a thread to spare, the cache is unprotected.
         let thread = thread::Builder::new().name("marker".to_owned()).spawn(renew_until_stopped);
         Self(thread.ok().map(|thread| (stop_tx, thread)))
+    }
+
+    /// Creates the cache if necessary, and starts marking it for this process.
+    pub fn for_installation() -> Self {
+        // An error recurs, and is reported, when the installation needs the directory.
+        let _ = cache::create_subdirectory(cache::ENVIRONMENTS_DIR);
+        Self::create(std::process::id())
     }
 }
 
@@ -94,7 +110,14 @@ fn markers(cache_dir: &Path) -> impl Iterator<Item = PathBuf> + use<> {
 }
 
 fn is_expired(marker: &Path) -> bool {
-    marker.metadata().is_ok_and(|metadata| cache::age(&metadata) > MAX_AGE)
+    marker.metadata().is_ok_and(|metadata| cache::age(&metadata) > MAX_AGE) || is_of_exited_local_process(marker)
+}
+
+fn is_of_exited_local_process(marker: &Path) -> bool {
+    let content = fs::read_to_string(marker).unwrap_or_default();
+    let pid = content.strip_suffix(&format!(" {}\n", machine_identity())).and_then(|pid| pid.parse::<u32>().ok());
+    let pid = pid.and_then(|pid| Pid::from_raw(pid.try_into().ok()?));
+    pid.is_some_and(|pid| test_kill_process(pid) == Err(Errno::SRCH))
 }
 
 fn remove_expired_markers(cache_dir: &Path) {
