@@ -301,10 +301,10 @@ impl PythonDependencies {
         if self.foreign_lock.is_none() && self.uv_input_files != [UV_LOCK] {
             return pylock::named_lock_warning(&self.dependency_dir);
         }
-        self.foreign_lock
-            .as_ref()
-            .filter(|_| !self.uv_input_files.iter().any(|name| name == REQUIREMENTS_TXT))?
-            .warning()
+        if self.uv_input_files.iter().any(|name| name == REQUIREMENTS_TXT) {
+            return None;
+        }
+        self.foreign_lock.as_ref()?.warning()
     }
 
     /// Returns the value for uv's `--python` option, which selects a local interpreter.

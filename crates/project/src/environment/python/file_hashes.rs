@@ -57,7 +57,9 @@ pub(super) fn hash_files_and_requirements(
     let mut hashes = BTreeMap::new();
     let mut may_refer_to_package_dirs = false;
     let mut requirements = String::new();
-    while let Some(path) = pending_paths.pop().filter(|_| hashes.len() < MAX_HASHED_FILES) {
+    while hashes.len() < MAX_HASHED_FILES
+        && let Some(path) = pending_paths.pop()
+    {
         let Ok(canonical_path) = fs::canonicalize(directory.join(&path)) else { continue };
         if canonical_path.is_dir() {
             may_refer_to_package_dirs = true;

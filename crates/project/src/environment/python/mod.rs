@@ -192,7 +192,8 @@ impl<'a> VenvInstaller<'a> {
                 "{}: using an earlier build of the project's packages, because the agent cannot update them: {reason}",
                 host.name
             )),
-            reply => drop(reply?),
+            Err(error) => return Err(error.into()),
+            Ok(_) => {}
         }
         Ok(())
     }
