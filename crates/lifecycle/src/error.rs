@@ -73,7 +73,7 @@ pub enum LifecycleError {
 /// A step that a signal can interrupt while this process is not running any tasks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LifecycleStep {
-    /// Installing the batch's Python environment.
+    /// Installing the environments of the batch's jobs.
     InstallEnvironments,
     /// Deciding which tasks to reuse.
     Plan,

@@ -18,6 +18,7 @@ use titan_spec::batch::Batch;
 use titan_store::detached::DetachRecord;
 use titan_store::dir::{BatchDir, OpenedBatch};
 use titan_store::host_status::HostStatus;
+use titan_store::mailbox::wait_for_cancel;
 use titan_store::naming::TaskNaming;
 use titan_store::shutdown::{ShutdownReason, ShutdownReceiver};
 use titan_store::unfetched::UnfetchedList;
@@ -178,8 +179,11 @@ impl BatchRun<'_> {
             RunMode::Download(_) => Ok(()),
             _ => self.install_and_plan(is_detached, presenter, shutdown).await,
         };
-        if result.is_err() && matches!(self.mode, RunMode::New) {
-            self.prepared.directory().discard();
+        match (&result, self.mode) {
+            // The process that has sent the request records the cancellation.
+            (Err(LifecycleError::CancelledDuringHandover(_)), _) => self.prepared.directory().keep(),
+            (Err(_), RunMode::New) => self.prepared.directory().discard(),
+            _ => {}
         }
         result
     }
@@ -196,6 +200,13 @@ impl BatchRun<'_> {
             biased;
             result = self.prepared.install_environments(InstallReporter { progress: &on_info, warn: &on_warning }) => result?,
             reason = shutdown.next() => return Err(self.handle.interrupted_error(LifecycleStep::InstallEnvironments, reason)),
+            () = wait_for_cancel(&self.handle.stored.path) => {
+                if is_detached {
+                    return Err(LifecycleError::CancelledDuringHandover(self.handle.stored.id.clone()));
+                }
+                self.prepared.cancel_at_start();
+                return Ok(());
+            }
         }
         if !self.prepared.reuse().is_enabled() || !self.prepared.is_new() {
             return Ok(());

@@ -365,6 +365,11 @@ impl BatchDir {
         self.keep_on_drop.store(false, Ordering::Relaxed);
     }
 
+    /// Keeps the directory on drop, even if the batch has not started.
+    pub fn keep(&self) {
+        self.keep_on_drop.store(true, Ordering::Relaxed);
+    }
+
     /// Makes [`BatchDir::record_exit`] keep the files that a resume needs to print the remaining results. The journal
     /// must already contain a cancel request.
     pub fn keep_unprinted_results(&self) -> io::Result<()> {

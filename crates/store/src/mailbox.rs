@@ -32,6 +32,8 @@ const RESPONSE_EXTENSION: &str = "response";
 const UNSENT_EXTENSION: &str = "new";
 /// ID prefix of a request that its client keeps locked. Titan 0.3.0 clients do not lock their requests.
 const LOCKED_PREFIX: &str = "locked-";
+/// The file that exists during [`wait_for_cancel`].
+const CANCEL_MARKER: &str = "accepts-cancel";
 const SERVER_POLL_INTERVAL: Duration = Duration::from_millis(100);
 const CLIENT_POLL_INTERVAL: Duration = Duration::from_millis(25);
 /// How long a finished batch waits for clients to read their responses. The wait needs a limit, because a killed client
@@ -105,10 +107,44 @@ pub(crate) async fn serve(batch_dir: &Path, request_sender: RequestSender) -> In
 /// The request gets no response. The caller must release the batch, which the client then cancels like an interrupted
 /// one.
 pub async fn wait_for_cancel_during_handover(batch_dir: &Path) {
-    let is_cancel = |path: &PathBuf| crate::read_json(path) == Some(BatchRequest::Cancel) && !is_withdrawn(path);
-    while !(pending_requests(batch_dir).iter().any(is_cancel) && lock::is_held_for_handover(batch_dir)) {
+    while !(has_cancel_request(batch_dir) && lock::is_held_for_handover(batch_dir)) {
         sleep(SERVER_POLL_INTERVAL).await;
     }
+}
+
+/// Waits until a client asks to cancel a batch whose manager has not started. The request stays in the mailbox.
+pub async fn wait_for_cancel(batch_dir: &Path) {
+    // Without the marker, clients wait for the manager.
+    let _marker = CancelMarker::create(batch_dir);
+    while !has_cancel_request(batch_dir) {
+        sleep(SERVER_POLL_INTERVAL).await;
+    }
+}
+
+/// Returns `true` if the batch's process acts on a cancel request, although it has no manager to answer a ping.
+pub fn is_waiting_for_cancel(batch_dir: &Path) -> bool {
+    lock::is_held_for_handover(batch_dir) || batch_dir.join(MAILBOX_DIR).join(CANCEL_MARKER).exists()
+}
+
+/// Removes the [`CANCEL_MARKER`] on drop.
+struct CancelMarker(PathBuf);
+
+impl CancelMarker {
+    fn create(batch_dir: &Path) -> io::Result<Self> {
+        let path = batch_dir.join(MAILBOX_DIR).join(CANCEL_MARKER);
+        create_private_file(&path).map(|_| Self(path))
+    }
+}
+
+impl Drop for CancelMarker {
+    fn drop(&mut self) {
+        let _ = fs::remove_file(&self.0);
+    }
+}
+
+fn has_cancel_request(batch_dir: &Path) -> bool {
+    let is_cancel = |path: &PathBuf| crate::read_json(path) == Some(BatchRequest::Cancel) && !is_withdrawn(path);
+    pending_requests(batch_dir).iter().any(is_cancel)
 }
 
 fn pending_requests(batch_dir: &Path) -> BTreeSet<PathBuf> {

@@ -9,9 +9,9 @@ use std::time::Duration;
 use titan_config::Error;
 use titan_engine::tasks::inputs::RequiredInputs;
 use titan_store::detached::DetachRecord;
+use titan_store::mailbox;
 use titan_store::owner::BatchOwner;
 use titan_store::request::{BatchRequest, BatchResponse};
-use titan_store::{lock, mailbox};
 use tokio::time::sleep;
 
 use super::wait::ResponseWaiter;
@@ -127,15 +127,15 @@ impl BatchClient {
         if legacy::try_send_request(batch_dir, request).await? {
             return Ok(Some(Ok(())));
         }
-        // A handover without a manager responds to nothing, but stops when it sees a cancel request.
-        let wait_for_handover = async {
-            while !lock::is_held_for_handover(batch_dir) {
+        // An installation or a handover without a manager responds to nothing, but stops at a cancel request.
+        let wait_until_cancellable = async {
+            while !mailbox::is_waiting_for_cancel(batch_dir) {
                 sleep(LOCAL_POLL_INTERVAL).await;
             }
         };
         let can_receive = tokio::select! {
             biased;
-            () = wait_for_handover, if *request == BatchRequest::Cancel => true,
+            () = wait_until_cancellable, if *request == BatchRequest::Cancel => true,
             has_responded = self.ping() => has_responded?,
         };
         if !can_receive {

@@ -300,6 +300,11 @@ impl<'a> PreparedBatch<'a> {
         self.environments.install(self.batch, self.directory, is_new, reporter).await
     }
 
+    /// Makes the manager cancel the batch before it starts any task.
+    pub fn cancel_at_start(&mut self) {
+        self.recovered.is_cancel_requested = true;
+    }
+
     /// Commits a new epoch, unless that has happened. The manager must take no action before.
     async fn start_epoch(&mut self) -> Result<(), Error> {
         if std::mem::replace(&mut self.has_started_epoch, true) {
