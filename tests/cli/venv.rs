@@ -613,7 +613,7 @@ fn missing_prerequisite_fails_once_before_tasks_start() {
     );
     assert_rejected("rm ../bin/python*; PATH=$PWD/../bin", "the host has no python3");
     env.write("pyproject.toml", "[project]\nname = 'a'\nversion = '1'\nrequires-python = '>=4'");
-    assert_rejected("", "requires Python >=4, but the host has 3.");
+    assert_rejected("", "requires Python >=4, but Titan found only 3.");
 }
 
 #[test]

@@ -168,22 +168,21 @@ fn script_that_needs_bash_is_error_on_host_without_it() {
 }
 
 #[test]
-fn host_with_full_disk_or_long_path_is_skipped() {
+fn host_with_full_disk_or_unsuitable_path_is_skipped() {
     let Some((env, channel)) = env_with_channel() else { return };
     channel.add("large 1", &[("share/table", &"0".repeat(2 << 20))], &["greet"]);
-    let long_name = "x".repeat(230);
     write_hosts(&env, &[plain("full"), plain("good")]);
-    let long_host = format!(
-        "[[host]]\nname = 'long'\ncommand = ['env', 'XDG_CACHE_HOME={}', 'sh']",
-        env.home().join(long_name).display()
-    );
-    env.write_cluster(env.read_text("c.toml") + &long_host);
+    for (name, dir) in [("long", "x".repeat(230)), ("spaced", "my cache".to_owned())] {
+        let command = format!("['env', 'XDG_CACHE_HOME={}', 'sh']", env.home().join(dir).display());
+        env.write_cluster(format!("{}[[host]]\nname = '{name}'\ncommand = {command}\n", env.read_text("c.toml")));
+    }
     let script = "$titan map --cluster c.toml --conda large -n0 -s 'echo $TITAN_HOST' ::: 1 2 3";
     env.run_sh("umask 077; mkdir -p ../full/.cache/titan").assert_exit_code(0);
     let Some(output) = env.run_sh_with_small_disk("../full/.cache/titan/venvs", 1 << 20, script) else { return };
     let output = output.assert_exit_code(0);
     output
         .assert_stderr_contains("on long: its path would be longer than 255 bytes")
+        .assert_stderr_contains("on spaced: its path would contain a space")
         .assert_stderr_contains("on full: ");
     assert_eq!(output.assert_stderr_contains("MiB free").stdout_text(), "good\n".repeat(3));
 }
@@ -195,7 +194,7 @@ fn clean_spares_caches_until_last_host_has_installed() {
     channel.add("data 1", &[("bin/.data-post-link.sh", &post_link)], &["greet"]);
     write_hosts(&env, &[plain("fast"), plain("slow")]);
     env.write("../slow/slow", "");
-    let mut process = spawn_titan(&env, "$titan map --cluster c.toml --each-host --conda data greet");
+    let process = spawn_titan(&env, "$titan map --cluster c.toml --each-host --conda data greet");
     wait_until(WAIT_TIMEOUT, "only one host is still installing", || {
         let links = env.run_sh("ls ../fast/.cache/titan/venvs").stdout_text();
         env.path("../slow/started").exists() && links.contains("host-")
@@ -207,6 +206,23 @@ fn clean_spares_caches_until_last_host_has_installed() {
     env.unblock_tasks();
     process.wait().assert_exit_code(0);
     assert_eq!(read_stdout(&env).matches("greet 1").count(), 2);
+}
+
+#[test]
+fn cancel_stops_installation_and_no_task_runs() {
+    let Some((env, channel)) = env_with_channel() else { return };
+    let post_link = format!("touch ~/started; {}", env.blocking_script());
+    channel.add("slow 1", &[("bin/.slow-post-link.sh", &post_link)], &[]);
+    for (name, option) in [("attached", ""), ("detached", "--detach")] {
+        let command = format!("--name {name} {option} touch ::: ~/ran");
+        let process = spawn_titan(&env, &format!("$titan map --cluster c.toml --conda slow {command}"));
+        wait_until(WAIT_TIMEOUT, "the script runs", || std::fs::remove_file(env.home().join("started")).is_ok());
+        env.run_titan(&format!("cancel {name}")).assert_exit_code(0);
+        process.wait().assert_exit_code(1);
+        wait_until(WAIT_TIMEOUT, "all processes have exited", || env.processes().is_empty());
+        assert_eq!(env.run_titan("status --json").single_json_object()["state"], "CANCELLED");
+        assert!(!env.home().join("ran").exists());
+    }
 }
 
 #[test]

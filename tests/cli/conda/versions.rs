@@ -46,6 +46,18 @@ fn versions_stay_until_update_and_resume_keeps_those_of_its_batch() {
 }
 
 #[test]
+fn edited_variable_keeps_versions_but_counts_as_change() {
+    let Some((env, channel)) = env_with_channel() else { return };
+    env.write("b.toml", "[[job]]\nname = 'a'\nconda = 'e.yml'\nshell = 'echo $MODE $(greet) > out'\noutputs = ['out']");
+    for mode in ["one", "two"] {
+        env.write("e.yml", format!("dependencies: [greet]\nvariables: {{MODE: {mode}}}"));
+        env.run_titan("batch --cluster c.toml --reuse b.toml").assert_exit_code(0);
+        assert_eq!(env.read_text("out"), format!("{mode} greet 1\n"));
+        channel.add_program("greet 2", &[]);
+    }
+}
+
+#[test]
 fn resume_follows_edited_file_only_with_new_inputs() {
     let Some((env, channel)) = env_with_channel() else { return };
     channel.add_program("extra 1", &[]);

@@ -35,6 +35,7 @@ fn requirements_file_follows_equals_sign_and_is_not_conda_file() {
     let run = |args| env.run_sh(&format!("{SET_SYSTEM_PATH} {MAP_COMMAND}{args} ::: 1"));
     assert_eq!(run("=../elsewhere.txt -n0 greet").assert_exit_code(0).stdout_text(), "greet 1\n");
     run("=missing.txt true").assert_exit_code(2).assert_stderr_contains("'missing.txt' does not exist");
+    run(" ../elsewhere.txt greet").assert_exit_code(2).assert_stderr_contains("write --venv=FILE");
     for args in ["=environment.yml true", " true"] {
         run(args).assert_exit_code(2).assert_stderr_contains("pass it to --conda");
     }
@@ -64,4 +65,24 @@ fn host_without_python_gets_the_one_that_hint_suggests() {
     let output =
         env.run_sh(&format!("touch -d '9 days ago' ~/.cache/titan/venvs/*/.titan-complete; {command}; {list_idle}"));
     assert_eq!(output.assert_exit_code(0).assert_stderr_excludes("installing").stdout_text(), "greet 2\npip 1\n");
+}
+
+#[test]
+fn python_programs_from_conda_import_packages_of_python_environment() {
+    let Some(env) = env_with_package_index() else { return };
+    let Some(channel) = CondaChannel::replace_conda_forge(&env.home(), &env.home().join("channels")) else { return };
+    let create_programs = r#"cd $PREFIX/bin
+        main='import greet, sys; print(sys.argv[1], end=" "); greet.main()'
+        printf '#!%s\n%s' $PWD/python "$main" > short
+        printf '#!/bin/sh\n%s\n%s' "'''exec' \"$PWD/python\" \"\$0\" \"\$@\" #'''" "$main" > long
+        printf '#!%s\nprint("conda")' $PWD/python > greet
+        chmod +x short long greet"#;
+    let files =
+        [("bin/python", "#!/bin/sh\nexec /usr/bin/python3 \"$@\""), ("bin/.python-post-link.sh", create_programs)];
+    channel.add("python 3.12.0", &files, &[]);
+    channel.add_program("pip 1", &[]);
+    env.write("requirements.txt", "greet");
+    let script = "short {}; long {}; greet; pip";
+    let output = env.run_sh(&format!("{MAP_COMMAND} --conda python -s '{script}' ::: 'a b'")).assert_exit_code(0);
+    assert_eq!(output.stdout_text(), "a b greet 2\na b greet 2\ngreet 2\npip 1\n");
 }

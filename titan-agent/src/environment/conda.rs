@@ -111,6 +111,10 @@ impl CondaInstaller {
                 "its path would be longer than {MAX_PREFIX_BYTES} bytes; set XDG_CACHE_HOME to a shorter directory"
             )));
         }
+        // The path is in the shebang lines of packages.
+        if path.to_string_lossy().contains(char::is_whitespace) {
+            return Err(io::Error::other("its path would contain a space; set XDG_CACHE_HOME to another directory"));
+        }
         let work_dir = path.join(WORK_DIR);
         let installation = Installation::open(path, links)?;
         if installation.is_complete() {

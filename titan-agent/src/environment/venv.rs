@@ -1,8 +1,8 @@
 //! Installs Python virtual environments. There is one for each set of dependencies, interpreter and base.
 
-use std::fs::{self, File};
-use std::io::{self, BufRead, BufReader};
-use std::os::unix::fs::symlink;
+use std::fs::{self, File, Permissions};
+use std::io::{self, BufRead, BufReader, Read};
+use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
 
 use titan_blobs::archive::ArchiveUnpacker;
@@ -160,10 +160,41 @@ impl VenvInstaller {
                 merge_into(&staged_site, &site_packages)?;
             }
             fs::remove_dir(&staging_dir)?;
-            if was_complete { Ok(()) } else { installation.complete() }
+            if was_complete {
+                return Ok(());
+            }
+            if let Some(base) = &self.base {
+                wrap_python_programs(base, path)?;
+            }
+            installation.complete()
         };
         install().inspect_err(|_| cache::force_remove(&staging_dir))
     }
+}
+
+/// Makes the Python programs of the conda environment `base`, such as pytest, run with the interpreter of `venv`.
+/// Otherwise they could not import its packages.
+fn wrap_python_programs(base: &Path, venv: &Path) -> io::Result<()> {
+    let wrapper_script =
+        format!("#!/bin/sh\nexec \"${{0%/*}}/python\" \"${{0%/*}}/../{BASE_LINK}/bin/${{0##*/}}\" \"$@\"\n");
+    let base_python = base.join("bin/python");
+    for program in cache::dir_entries(&base.join("bin")).filter(|program| has_interpreter(program, &base_python)) {
+        let wrapper = venv.join("bin").join(program.file_name().unwrap_or_default());
+        if !wrapper.exists() {
+            fs::write(&wrapper, &wrapper_script)?;
+            fs::set_permissions(&wrapper, Permissions::from_mode(0o755))?;
+        }
+    }
+    Ok(())
+}
+
+/// Returns `true` if `program` is a script for an interpreter whose path starts with `python`.
+fn has_interpreter(program: &Path, python: &Path) -> bool {
+    let mut head = Vec::new();
+    // A file that cannot be read is no such script.
+    let _ = File::open(program).and_then(|file| file.take(1 << 10).read_to_end(&mut head));
+    let command = [&b"#!/bin/sh\n'''exec' \""[..], b"#!"].into_iter().find_map(|prefix| head.strip_prefix(prefix));
+    command.is_some_and(|command| command.starts_with(python.as_os_str().as_encoded_bytes()))
 }
 
 /// Parses a line that [`FIND_PYTHONS_SCRIPT`] printed.

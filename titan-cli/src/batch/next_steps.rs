@@ -88,8 +88,11 @@ impl FinalReport<'_> {
         }
         let stderr = progress.failure_examples.get(reason).map(|example| example.stderr).unwrap_or_default();
         if job.service.is_none() && missing_program(reason, &stderr).is_some_and(|name| !name.contains('/')) {
-            let setting =
-                if matches!(batch.kind, BatchKind::File(_)) { "conda = [\"PACKAGE\"]" } else { "--conda PACKAGE" };
+            let setting = if matches!(batch.kind, BatchKind::File(_)) {
+                "conda = [\"PACKAGE\"]"
+            } else {
+                "--conda PACKAGE for each package"
+            };
             return Some(format!("to install a program on the hosts, start a new batch with {setting}"));
         }
         let has_filled_disk = stderr.contains("No space left on device");

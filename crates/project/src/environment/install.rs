@@ -165,7 +165,7 @@ impl JobEnvironments {
                 CondaInstaller::new(CondaLock::of_batch(key, batch, job, batch_dir.path())?, job, packages);
             installer.solve(&hosts, batch_dir.path(), is_new_batch).await?;
             for environment in environments {
-                environment.conda_lock_id = installer.lock.id;
+                environment.conda_lock_id = installer.lock.id();
             }
             installers.insert(key, installer);
         }

@@ -111,7 +111,7 @@ impl JobEnvironments {
             }
             if let Some(request) = CondaRequest::for_job(&batch.root, job)? {
                 let lock = CondaLock::open(request, batch_dir, batch.settings.updates_conda)?;
-                (environment.conda_key, environment.conda_lock_id) = (Some(lock.key()), lock.id);
+                (environment.conda_key, environment.conda_lock_id) = (Some(lock.key()), lock.id());
             }
         }
         Ok(environments)

@@ -2,6 +2,7 @@
 
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::MetadataExt;
 
 use titan_config::cluster::{Cluster, Reach};
 use titan_config::text::printable;
@@ -35,6 +36,14 @@ pub(super) fn check_options(args: &MapArgs) -> Result<(), CliError> {
     if let Some(directory) = args.printing.tmpdir.as_ref().filter(|directory| !directory.is_dir()) {
         let message = format!("--tmpdir {}: no such directory", printable(&directory.to_string_lossy()));
         return Err(CliError::with_hint(exit::USAGE, message, "create the directory first"));
+    }
+    if args.process.venv == Some(None)
+        && let Some(program) = args.command_and_sources.first()
+        && program.as_bytes().ends_with(b".txt")
+        && std::fs::metadata(program).is_ok_and(|metadata| metadata.mode() & 0o111 == 0)
+    {
+        let message = format!("{} is not a program", printable(&program.to_string_lossy()));
+        return Err(CliError::with_hint(exit::USAGE, message, "to name a requirements file, write --venv=FILE"));
     }
     if args.printing.dry_run && args.common.reporting.json {
         let hint = "remove --json; a dry run prints one line per task";

@@ -15,8 +15,13 @@ use crate::options::is_progress_mode;
 type ValuePredicate = fn(&str) -> bool;
 
 /// The options whose value is optional.
-const OPTIONAL_VALUES: [(&str, ValuePredicate); 3] =
-    [("--progress", is_progress_mode), ("--local", is_agent_count), ("--slurm", is_srun_options)];
+const OPTIONAL_VALUES: [(&str, ValuePredicate); 4] = [
+    ("--progress", is_progress_mode),
+    ("--local", is_agent_count),
+    ("--slurm", is_srun_options),
+    // A path may just as well be the command.
+    ("--venv", |_| false),
+];
 
 pub(super) struct ScannedArgs {
     /// The arguments, with `--local 2` rewritten as `--local=2`.

@@ -27,7 +27,7 @@ pub(in crate::environment) struct CondaLock {
     pub(super) request: CondaRequest,
     /// Identifies the chosen versions. It stays the same when a platform is added, so that a new kind of host does not
     /// make `--reuse` run everything again. `None` while there are no solutions.
-    pub(in crate::environment) id: Option<BlobId>,
+    versions_id: Option<BlobId>,
     /// By the name of the platform.
     pub(super) solutions: BTreeMap<String, Solution>,
 }
@@ -77,12 +77,12 @@ impl CondaLock {
         batch_dir: &Path,
         should_update: bool,
     ) -> io::Result<Self> {
-        let [own_path, shared_path] = paths(request.key(), batch_dir);
-        if let Some(lock) = read_json(&own_path) {
+        if let Some(lock) = read_json(&lock_path(batch_dir, request.key())) {
             return Ok(lock);
         }
-        let shared_lock = if should_update { None } else { read_json(&shared_path) };
-        let lock = shared_lock.unwrap_or(Self { request, id: None, solutions: BTreeMap::new() });
+        let shared_lock: Option<Self> = if should_update { None } else { read_json(&shared_path(&request, batch_dir)) };
+        let (versions_id, solutions) = shared_lock.map(|lock| (lock.versions_id, lock.solutions)).unwrap_or_default();
+        let lock = Self { request, versions_id, solutions };
         lock.write(batch_dir, /* is_shared */ false)?;
         Ok(lock)
     }
@@ -94,8 +94,7 @@ impl CondaLock {
         job: &Job,
         batch_dir: &Path,
     ) -> Result<Self, Error> {
-        let [own_path, _] = paths(key, batch_dir);
-        if let Some(lock) = read_json(&own_path) {
+        if let Some(lock) = read_json(&lock_path(batch_dir, key)) {
             return Ok(lock);
         }
         // The lock is missing if the batch was taken over from another machine.
@@ -107,37 +106,42 @@ impl CondaLock {
         self.request.key()
     }
 
-    pub(super) fn add(&mut self, solutions: Vec<Solution>) {
-        for solution in solutions {
-            if self.solutions.insert(solution.target.platform.clone(), solution).is_some() {
-                self.id = None;
-            }
-        }
-        self.id = self.id.or_else(|| Some(self.hash(self.solutions.values())));
+    /// Identifies the chosen versions and the variables. `None` while there are no solutions.
+    pub(in crate::environment) fn id(&self) -> Option<BlobId> {
+        self.versions_id.map(|versions_id| self.hash_with_variables(versions_id))
     }
 
-    /// Hashes what `solutions` install.
-    pub(super) fn hash<'s>(&self, solutions: impl IntoIterator<Item = &'s Solution>) -> BlobId {
+    /// Returns the ID by which hosts know the environment of one of the solutions.
+    pub(super) fn installation_id(&self, solution: &Solution) -> BlobId {
+        self.hash_with_variables(hash_packages([solution]))
+    }
+
+    fn hash_with_variables(&self, packages_hash: BlobId) -> BlobId {
         let mut hasher = BlobHasher::default();
-        let mut blobs: Vec<BlobId> =
-            solutions.into_iter().flat_map(|solution| &solution.packages).map(|package| package.blob).collect();
-        blobs.sort();
-        for blob in blobs {
-            hasher.update(blob);
-        }
+        hasher.update(packages_hash);
         for (name, value) in &self.request.variables {
             hasher.update(format!("{name}={value}\0"));
         }
         hasher.finish()
     }
 
+    pub(super) fn add(&mut self, solutions: Vec<Solution>) {
+        for solution in solutions {
+            if self.solutions.insert(solution.target.platform.clone(), solution).is_some() {
+                self.versions_id = None;
+            }
+        }
+        self.versions_id.get_or_insert_with(|| hash_packages(self.solutions.values()));
+    }
+
     /// Stores the lock with the batch, and for later batches too if it `is_shared`.
     pub(super) fn write(&self, batch_dir: &Path, is_shared: bool) -> io::Result<()> {
         let json = serde_json::to_vec(self)?;
-        let [own_path, shared_path] = paths(self.key(), batch_dir);
+        let own_path = lock_path(batch_dir, self.key());
         create_private_dir_all(parent_dir(&own_path))?;
         titan_fs::replace_and_sync(&own_path, &json)?;
         if is_shared {
+            let shared_path = shared_path(&self.request, batch_dir);
             create_private_dir_all(parent_dir(&shared_path))?;
             titan_fs::replace_shared_file(&shared_path, &json)?;
         }
@@ -145,8 +149,19 @@ impl CondaLock {
     }
 }
 
-/// Returns the path of the batch's own lock, and that of the lock for later batches.
-fn paths(key: BlobId, batch_dir: &Path) -> [PathBuf; 2] {
-    let records_dir = BatchStore::new(parent_dir(batch_dir)).records_dir();
-    [batch_dir, &records_dir].map(|dir| dir.join(LOCKS_DIR).join(format!("{key}.json")))
+fn hash_packages<'s>(solutions: impl IntoIterator<Item = &'s Solution>) -> BlobId {
+    let packages = solutions.into_iter().flat_map(|solution| &solution.packages);
+    let mut blobs: Vec<BlobId> = packages.map(|package| package.blob).collect();
+    blobs.sort();
+    BlobId::of_parts(blobs)
+}
+
+/// Returns the path of the lock for later batches. Requests that differ only in their variables have the same one.
+fn shared_path(request: &CondaRequest, batch_dir: &Path) -> PathBuf {
+    let key = CondaRequest { variables: BTreeMap::new(), ..request.clone() }.key();
+    lock_path(&BatchStore::new(parent_dir(batch_dir)).records_dir(), key)
+}
+
+fn lock_path(dir: &Path, key: BlobId) -> PathBuf {
+    dir.join(LOCKS_DIR).join(format!("{key}.json"))
 }

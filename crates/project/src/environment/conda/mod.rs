@@ -64,7 +64,7 @@ impl<'a> CondaInstaller<'a> {
         batch_dir: &Path,
         is_new_batch: bool,
     ) -> Result<(), Error> {
-        let is_shared = is_new_batch || self.lock.id.is_none();
+        let is_shared = is_new_batch || self.lock.id().is_none();
         let targets = CondaTarget::oldest_of_each_platform(hosts);
         let mut solutions = Vec::new();
         for (host_name, target) in &targets {
@@ -113,7 +113,7 @@ impl<'a> CondaInstaller<'a> {
         links: EnvironmentLinks,
     ) -> Result<BlobId, InstallError> {
         let solution = self.solution_for(platform).map_err(InstallError::Host)?;
-        let id = self.lock.hash([solution]);
+        let id = self.lock.installation_id(solution);
         let open_request = HelperRequest::OpenConda { id, setup: host.setup.clone(), links };
         if helper.request(&open_request, STEP_TIMEOUT).await? == HelperReply::Done {
             return Ok(id);

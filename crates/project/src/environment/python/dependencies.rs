@@ -331,7 +331,7 @@ impl PythonDependencies {
             let message = match &self.requires_python {
                 Some(allowed_versions) if !available_versions.is_empty() => {
                     format!(
-                        "{} requires Python {allowed_versions}, but the host has {}",
+                        "{} requires Python {allowed_versions}, but Titan found only {}",
                         self.requires_python_source,
                         available_versions.join(", ")
                     )
@@ -478,7 +478,7 @@ mod tests {
         assert_eq!(dependencies.version_warning(&python(11)), None);
         let warning = dependencies.version_warning(&python(12)).unwrap();
         assert_eq!(warning, "using Python 3.12.1, although .python-version has 3.11");
-        assert!(choose(&[9]).unwrap_err().problem.ends_with("but the host has 3.9.1"));
+        assert!(choose(&[9]).unwrap_err().problem.ends_with("but Titan found only 3.9.1"));
         assert_eq!(choose(&[]).unwrap_err().problem, "the host has no python3");
     }
 }
