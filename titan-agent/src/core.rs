@@ -278,6 +278,8 @@ impl Agent {
                 effects.push(AgentEffect::Send(ToManager::LeaseSet));
             }
             ToAgent::CacheOutputs { job } => effects.push(AgentEffect::CacheOutputs { job }),
+            ToAgent::SetResources(resources) => effects.push(AgentEffect::SetResources(resources)),
+            ToAgent::StopWorkers { job } => effects.push(AgentEffect::StopWorkers { job }),
             ToAgent::Exit => self.exit(AgentExitReason::Interrupted, effects),
         }
     }

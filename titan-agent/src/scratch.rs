@@ -9,6 +9,7 @@
 //! state is in the directory itself. Below, `KEY` is an [`AttemptKey`]:
 //!
 //! - `task-KEY.started` is the *start marker*, which records when the attempt's inputs were ready.
+//! - `task-KEY.worker` is the [`WorkerRecord`] of a persistent worker that has moved on to a later attempt.
 //! - `sent-KEY` holds outputs that were sent to the manager, but that it has not acknowledged.
 //! - `outside-KEY` holds files that a task wrote to `..`.
 //! - `batch` contains the *batch key*, the number under which the batch's retained files are stored.
@@ -37,7 +38,7 @@ use titan_proto::id::AttemptId;
 
 use crate::files::eviction::CacheEvictor;
 use crate::files::retained::{AttemptKey, RetainedFileStore};
-use crate::files::start_marker::changes_since;
+use crate::files::start_marker::{WorkerRecord, changes_since};
 
 const TASK_PREFIX: &str = "task-";
 const SENT_PREFIX: &str = "sent-";
@@ -327,7 +328,9 @@ fn retain_unfinished(scratch_dir: &Path, private_parents: &[PathBuf], evictor: &
         collect_outside_files(scratch_dir, directory, *attempt_key);
     }
     for (attempt_key, directory) in task_dirs.into_iter().chain(attempt_dirs(scratch_dir)) {
-        let changes = changes_since(&start_marker_path(scratch_dir, &directory), &directory);
+        let marker_path = start_marker_path(scratch_dir, &directory);
+        let attempt_key = WorkerRecord::read(&marker_path).map_or(attempt_key, |record| record.attempt_key);
+        let changes = changes_since(&marker_path, &directory);
         if let Err(error) =
             store.retain(attempt_key, &directory, changes, |message| eprintln!("titan-agent: {message}"))
         {

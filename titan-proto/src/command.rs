@@ -2,6 +2,7 @@
 //!
 //! Arguments, paths and environment variables are byte strings, because user input is not always valid UTF-8.
 
+use std::collections::BTreeMap;
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
@@ -129,6 +130,19 @@ pub struct AttemptOptions {
     pub optional_outputs: Vec<u32>,
     /// Whether the user sees each line at once, so that the task should not buffer its output.
     pub is_unbuffered: bool,
+    /// Set if a *persistent worker* runs the attempt, which is a process that handles many tasks. The task's command
+    /// starts the worker, and this is the line to write to its stdin, without the newline.
+    pub worker_line: Option<CommandArg>,
+}
+
+/// The resources that the manager divides among a host's attempts, apart from slots and GPUs.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(missing_docs, reason = "self-explanatory fields are not documented")]
+pub struct HostResources {
+    pub cores: u32,
+    pub memory_bytes: u64,
+    /// The quantities of the custom resources, by name.
+    pub custom: BTreeMap<String, u32>,
 }
 
 /// Values that replace the fields of the same names in a [`CommandJob`] for one attempt.

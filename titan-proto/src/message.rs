@@ -9,7 +9,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::command::{AttemptOptions, CommandJob, CommandTask, ProcessExit};
+use crate::command::{AttemptOptions, CommandJob, CommandTask, HostResources, ProcessExit};
 use crate::files::{BlobId, BlobRequest, FileEntry, FileListBlob, FileSetId};
 use crate::id::{AttemptId, JobId, TaskId};
 use crate::service::ServiceEndpoint;
@@ -80,6 +80,11 @@ pub enum ToAgent {
     FileList { set: FileSetId, list: FileListBlob },
     /// Keeps queued attempts out of some slots. `None` and [`ToAgent::Configure`] remove the limit. Since version 11.
     LimitSlots(Option<SlotLimit>),
+    /// Tells the agent when an attempt needs the resources of idle persistent workers, which the manager counts as
+    /// free. Sent after the [`ToAgent::DefineJob`] of a job that has such workers. Since version 11.
+    SetResources(HostResources),
+    /// Stops the persistent workers of a job that has finished. Since version 11.
+    StopWorkers { job: JobId },
 }
 
 /// Divides an agent's slots between its queue and the attempts that need more than a slot.

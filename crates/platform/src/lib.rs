@@ -74,6 +74,24 @@ pub struct SpareProcesses {
     pub under_cgroup_limit: Option<u64>,
 }
 
+/// A file or directory that a process has open.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct OpenFile {
+    /// The absolute path, without symlinks.
+    pub path: std::path::PathBuf,
+    /// Whether it is open for writing.
+    pub is_writable: bool,
+}
+
+/// The resources that running processes have used so far.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct ProcessUsage {
+    /// The user and system CPU time, including that of the children that were waited for.
+    pub cpu_time: std::time::Duration,
+    /// The peak resident memory of the largest process.
+    pub max_rss_bytes: u64,
+}
+
 /// The level at which memory ran out when the OOM killer killed a process.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum OomScope {

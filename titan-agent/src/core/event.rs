@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use titan_proto::command::ProcessExit;
+use titan_proto::command::{HostResources, ProcessExit};
 use titan_proto::files::{FileEntry, FileListBlob, FileSetId};
 use titan_proto::id::{AttemptId, JobId, TaskId};
 use titan_proto::message::{AttemptOutcome, JobPayload, SessionConfig, TaskPayload, ToAgent, ToManager};
@@ -164,6 +164,10 @@ pub enum AgentEffect {
     Retire { attempt: AttemptId },
     /// Add the output files of a job's tasks to the blob cache.
     CacheOutputs { job: JobId },
+    /// Set the resources that attempts and idle persistent workers share.
+    SetResources(HostResources),
+    /// Stop the idle persistent workers of a job.
+    StopWorkers { job: JobId },
     /// Publish the endpoints of a service's ready replicas to tasks.
     SetEndpoints { service: String, endpoints: Vec<ServiceEndpoint> },
     /// Stop all commands that have not exited, as [`AgentEffect::Stop`] does.

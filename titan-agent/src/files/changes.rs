@@ -8,8 +8,10 @@ use titan_blobs::database::{database_of_log, is_database};
 use titan_fs::as_path;
 use titan_proto::files::{CACHE_MARKER_FILES, is_cache_or_git_name, is_disposable_cache, is_in_git_dir, parent_dirs};
 
+use super::stamp::{MetadataStamp, stamp_of};
+
 /// A file, directory or symlink that a task created or modified.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq)]
 pub(crate) struct FileChange {
     /// The path, relative to the task directory.
     pub(crate) path: Vec<u8>,
@@ -17,6 +19,7 @@ pub(crate) struct FileChange {
     /// The size of a regular file, or 0 for any other file type.
     pub(crate) size_bytes: u64,
     pub(crate) role: ChangeRole,
+    pub(super) stamp: MetadataStamp,
 }
 
 /// Determines how a change is handled if no declared output covers it.
@@ -87,7 +90,13 @@ impl<'a> ChangeCollector<'a> {
             ChangeRole::Output
         };
         let size_bytes = if metadata.is_file() { metadata.len() } else { 0 };
-        self.changes.push(FileChange { path: rel_path.to_vec(), is_dir: metadata.is_dir(), size_bytes, role });
+        self.changes.push(FileChange {
+            path: rel_path.to_vec(),
+            is_dir: metadata.is_dir(),
+            size_bytes,
+            role,
+            stamp: stamp_of(metadata),
+        });
     }
 
     /// Records a change to each database of which the task wrote only the transaction log, because that log is useless

@@ -48,10 +48,13 @@ impl OutputPaths {
 
 /// Finds the paths of all declared outputs. Fails if an output has no path that can be sent, which fails the task,
 /// unless it is absent and its index is in `optional`.
+///
+/// A path for which `is_worker_file` is true belongs to a persistent worker, so the task has not created it.
 pub(crate) fn find_outputs(
     task_dir: &Path,
     outputs: &[OutputPattern],
     optional: &[u32],
+    is_worker_file: impl Fn(&[u8]) -> bool,
 ) -> Result<OutputPaths, OutputError> {
     let mut all_outputs = OutputPaths::default();
     for (index, output) in (0..).zip(outputs) {
@@ -60,7 +63,13 @@ pub(crate) fn find_outputs(
         if !is_within(task_dir, &task_dir.join(as_path(&base_dir))) {
             return Err(OutputError::EscapingDirectory { directory: as_path(&base_dir).to_owned() });
         }
-        let OutputPaths { paths, skipped } = OutputPaths::partition(task_dir, expand_pattern(task_dir, output)?);
+        let mut matches = expand_pattern(task_dir, output)?;
+        // A directory of the worker counts only if the task has put something into the output.
+        let has_task_files = !matches.iter().all(|rel_path| is_worker_file(rel_path));
+        let is_dir =
+            |rel_path: &[u8]| task_dir.join(as_path(rel_path)).symlink_metadata().is_ok_and(|entry| entry.is_dir());
+        matches.retain(|rel_path| !is_worker_file(rel_path) || (has_task_files && is_dir(rel_path)));
+        let OutputPaths { paths, skipped } = OutputPaths::partition(task_dir, matches);
         let is_omitted = skipped.is_empty() && optional.contains(&index);
         if paths.is_empty() && !is_omitted {
             let missing_error = || OutputError::Missing { pattern: as_path(&display_name(output)).to_owned() };

@@ -12,6 +12,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use std::{fmt, io};
 
+use serde::{Deserialize, Serialize};
 use titan_blobs::archive::relative_symlink_target;
 use titan_fs::{as_path, cache};
 use titan_platform::sync::lock;
@@ -54,7 +55,7 @@ struct RetainedUsage {
 }
 
 /// Identifies an attempt of a task. Its `Display` form is used to name the attempt's directories.
-#[derive(Clone, Copy)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct AttemptKey {
     pub(crate) task: TaskId,
     pub(crate) attempt: AttemptId,
@@ -186,25 +187,25 @@ impl RetainedFileStore {
             usage.reserve(accounted_bytes(&changes))?;
             Ok(usage.batch_dir.clone())
         })?;
-        let files: Vec<&FileChange> = changes.iter().filter(|change| !change.is_dir).collect();
-        // The summary names the largest output, or the largest build cache file if there are no outputs.
-        let largest_file =
-            files.iter().rev().max_by_key(|change| (change.role == ChangeRole::Output, change.size_bytes));
-        let Some(largest_file) = largest_file else { return Ok(None) };
-        move_files(
-            task_dir,
-            &batch_dir.join(attempt_key.to_string()),
-            files.iter().map(|change| &change.path[..]),
-            &self.evictor,
-        )?;
-        Ok(Some(RetainedFiles {
-            task: attempt_key.task,
-            attempt: attempt_key.attempt,
-            file_count: files.len() as u64,
-            total_bytes: files.iter().map(|change| change.size_bytes).sum(),
-            largest_path: String::from_utf8_lossy(&largest_file.path).into_owned(),
-        }))
+        let files = changes.iter().filter(|change| !change.is_dir).map(|change| &change.path[..]);
+        move_files(task_dir, &batch_dir.join(attempt_key.to_string()), files, &self.evictor)?;
+        Ok(summarize(attempt_key, &changes))
     }
+}
+
+/// Describes the files among `changes` that are worth retaining. Returns `None` if there are none.
+pub(crate) fn summarize(attempt_key: AttemptKey, changes: &[FileChange]) -> Option<RetainedFiles> {
+    let files = changes.iter().filter(|change| !change.is_dir && change.role != ChangeRole::Disposable);
+    // The summary names the largest output, or the largest build cache file if there are no outputs.
+    let largest_file =
+        files.clone().rev().max_by_key(|change| (change.role == ChangeRole::Output, change.size_bytes))?;
+    Some(RetainedFiles {
+        task: attempt_key.task,
+        attempt: attempt_key.attempt,
+        file_count: files.clone().count() as u64,
+        total_bytes: files.map(|change| change.size_bytes).sum(),
+        largest_path: String::from_utf8_lossy(&largest_file.path).into_owned(),
+    })
 }
 
 impl RetainedUsage {

@@ -13,6 +13,7 @@
 //! - The file was copied in the same clock tick in which the task started.
 
 mod scan;
+mod worker_files;
 
 use std::collections::{BTreeSet, HashMap};
 use std::fs::{self, DirBuilder, File, Metadata, Permissions};
@@ -35,6 +36,8 @@ use super::materialize::{self, MaterializeError};
 use super::stamp::{FileTime, MetadataStamp, hash_path, stamp_of};
 use super::start_marker;
 pub(crate) use scan::WorkspaceChanges;
+pub(crate) use worker_files::OpenPaths;
+use worker_files::WorkerFile;
 
 /// Maximum total size of the inputs that are hashed because they were copied in the current clock tick. Above this
 /// size, waiting for the next tick is faster.
@@ -56,6 +59,10 @@ pub(crate) struct TaskWorkspace {
     pub(super) shared_stamps: Vec<Option<MetadataStamp>>,
     /// The inputs that are specific to the current task, and its implied directories, by path.
     task_inputs: HashMap<Vec<u8>, (FileEntry, MetadataStamp)>,
+    /// The copies of the previous task's inputs that the next task of a persistent worker can use, by path.
+    reusable_inputs: HashMap<Vec<u8>, (FileEntry, MetadataStamp)>,
+    /// The files that belong to a persistent worker instead of its current task, by path.
+    worker_files: HashMap<Vec<u8>, WorkerFile>,
     /// The roots of the build caches that the current task inherited from its dependencies.
     inherited_caches: Vec<Vec<u8>>,
     /// The clock tick in which the running task started, or the earliest possible time if timestamps are unreliable. A
@@ -80,6 +87,8 @@ impl TaskWorkspace {
             shared_inputs,
             shared_stamps,
             task_inputs: HashMap::new(),
+            reusable_inputs: HashMap::new(),
+            worker_files: HashMap::new(),
             inherited_caches: Vec::new(),
             min_inconclusive_ctime: None,
         }
@@ -109,7 +118,7 @@ impl TaskWorkspace {
         let mut last_parent = &b""[..];
         let mut file_indices = Vec::new();
         for (index, entry) in shared_inputs.iter().enumerate() {
-            if self.shared_stamps[index].is_some() {
+            if self.shared_stamps[index].is_some() || self.must_stay(entry) {
                 continue;
             }
             let parent = parent_dirs(&entry.path).next_back().unwrap_or_default();
@@ -210,6 +219,15 @@ impl TaskWorkspace {
             if parent != last_parent {
                 self.add_implied_dirs(parent, &mut touched_dirs)?;
                 last_parent = parent.to_vec();
+            }
+            if let Some((previous_entry, stamp)) = self.reusable_inputs.remove(&entry.path)
+                && previous_entry == entry
+            {
+                self.record_task_input(entry, stamp);
+                continue;
+            }
+            if self.must_stay(&entry) {
+                continue;
             }
             let metadata = materialize::create_entry(&self.path, &entry, store_dirs)?;
             // Skip a directory entry whose path already exists as a symlink to another directory.

@@ -17,6 +17,7 @@ mod visibility;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
+use std::ops::ControlFlow;
 use std::process::{Command, Stdio};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::thread;
@@ -153,7 +154,8 @@ impl GpuAllocator {
         Arc::clone(&cache.insert((Instant::now(), Arc::new(GpuSnapshot::new(inventory, &agent_pids, &assigned_ids)))).1)
     }
 
-    /// Blocks until the requested devices are free, and assigns them.
+    /// Blocks until the requested devices are free, and assigns them. Calls `on_busy` before each wait, which may free
+    /// a device or cancel the request.
     ///
     /// On failure or cancellation, returns the outcome to report for the attempt.
     pub(crate) fn assign(
@@ -161,10 +163,10 @@ impl GpuAllocator {
         request: GpuRequest,
         get_env: EnvLookup<'_>,
         host_name: &str,
-        is_stop_requested: impl Fn() -> bool,
+        mut on_busy: impl FnMut() -> ControlFlow<()>,
     ) -> Result<GpuAssignment, AttemptOutcome> {
         let started = Instant::now();
-        while !is_stop_requested() {
+        loop {
             let snapshot = self.snapshot();
             let allowed_gpus = AllowedGpus::resolve(&snapshot.inventory, self.declared_count.get().copied(), get_env);
             let required_count = request.thousandths.div_ceil(THOUSANDTHS_PER_GPU) as usize;
@@ -184,9 +186,11 @@ impl GpuAllocator {
             {
                 return Err(AttemptOutcome::Failed { reason, cause: FailureCause::GpuBusy, result: None });
             }
+            if on_busy().is_break() {
+                return Err(AttemptOutcome::Cancelled);
+            }
             thread::sleep(POLL_INTERVAL);
         }
-        Err(AttemptOutcome::Cancelled)
     }
 
     /// Assigns devices if enough of them are free.

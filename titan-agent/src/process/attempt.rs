@@ -15,7 +15,6 @@ use super::environment::{BaseEnvironment, SETUP_FILE_ENV, TaskEnvironment};
 use super::host_context::HostContext;
 use super::output_sink::OutputSink;
 use super::path_search::ProgramCache;
-use super::resources::ResourceGrant;
 use super::service::ServiceReplica;
 use super::stop::StopHandle;
 use crate::attempt_events::{AttemptEvent, AttemptReporter};
@@ -80,15 +79,18 @@ impl CommandAttempt {
         self.host.warn(&self.reporter, message);
     }
 
-    /// Acquires the resources that the job requests. Warns the user if processes outside Titan occupy the GPUs.
+    pub(super) fn is_persistent(&self) -> bool {
+        self.options.worker_line.is_some()
+    }
+
+    /// Calls `acquire` to get the resources that the job requests. Warns the user if processes outside Titan occupy the
+    /// GPUs.
     ///
     /// An attempt that needs GPUs reports its start once it has them.
-    pub(super) fn acquire_resources(
+    pub(super) fn wait_for_resources<T>(
         &self,
-        environment: &TaskEnvironment,
-        is_stop_requested: impl Fn() -> bool,
-    ) -> Result<ResourceGrant, AttemptOutcome> {
-        let acquire = || self.host.resources.acquire(&self.job.spec, &self.host.name, environment, is_stop_requested);
+        acquire: impl FnOnce() -> Result<T, AttemptOutcome>,
+    ) -> Result<T, AttemptOutcome> {
         if !self.needs_gpus() {
             return acquire();
         }
@@ -111,12 +113,14 @@ impl CommandAttempt {
             replica.set_env_vars(&mut environment);
         }
         // Python buffers a pipe, and loses the buffer if it is killed.
-        if self.options.is_unbuffered && environment.get("PYTHONUNBUFFERED").is_none() {
+        if (self.options.is_unbuffered || self.is_persistent()) && environment.get("PYTHONUNBUFFERED").is_none() {
             environment.set("PYTHONUNBUFFERED", "1");
         }
-        environment.set("TITAN_TASK_ID", self.command.number.to_string());
-        environment.set("TITAN_ATTEMPT", self.attempt_number.to_string());
-        environment.set("TITAN_SLOT", self.slot.to_string());
+        if !self.is_persistent() {
+            environment.set("TITAN_TASK_ID", self.command.number.to_string());
+            environment.set("TITAN_ATTEMPT", self.attempt_number.to_string());
+            environment.set("TITAN_SLOT", self.slot.to_string());
+        }
         Ok(environment)
     }
 

@@ -15,7 +15,7 @@ use crate::env_vars;
 
 /// Variables that tasks never inherit. Some configure the agent. The others describe the enclosing task when Titan
 /// itself is run from inside a task.
-const NON_INHERITED_VARS: [&str; 12] = [
+const NON_INHERITED_VARS: [&str; 13] = [
     env_vars::LIFELINE_FD,
     titan_faults::VARIABLE,
     env_vars::SCRATCH_ID,
@@ -24,6 +24,7 @@ const NON_INHERITED_VARS: [&str; 12] = [
     "TITAN_TASK_ID",
     "TITAN_ATTEMPT",
     "TITAN_SLOT",
+    WORKER_ENV,
     SETUP_FILE_ENV,
     SETUP_DIR_ENV,
     VENV_DIR_ENV,
@@ -33,11 +34,15 @@ const NON_INHERITED_VARS: [&str; 12] = [
 /// Environment variable with the path of the file to which a setup script writes its final environment.
 pub(super) const SETUP_FILE_ENV: &str = "TITAN_SETUP_FILE";
 
+/// Environment variable with the number of a persistent worker, which is unique among those that an agent starts.
+const WORKER_ENV: &str = "TITAN_WORKER";
+
 /// Prefix and suffix that bash adds to a function's name when it exports the function as a variable.
 const BASH_FUNCTION_AFFIXES: [&str; 2] = ["BASH_FUNC_", "%%"];
 
 /// Variables whose combined values uniquely identify the processes of a task or setup script.
-const MARKER_VARS: [&str; 5] = ["TITAN_BATCH_ID", "TITAN_JOB_ID", "TITAN_TASK_ID", "TITAN_ATTEMPT", SETUP_FILE_ENV];
+const MARKER_VARS: [&str; 6] =
+    ["TITAN_BATCH_ID", "TITAN_JOB_ID", "TITAN_TASK_ID", "TITAN_ATTEMPT", WORKER_ENV, SETUP_FILE_ENV];
 
 /// The environment that tasks inherit, as `NAME=value` entries keyed by name. It is built once and shared between
 /// tasks.
@@ -113,6 +118,20 @@ impl TaskEnvironment {
     pub(super) fn get(&self, name: &str) -> Option<&OsStr> {
         let name = OsStr::new(name);
         self.overrides.get(name).map(OsString::as_os_str).or_else(|| self.base.get(name))
+    }
+
+    /// Returns the variables that were set on top of the base environment.
+    pub(super) fn overrides(&self) -> &BTreeMap<OsString, OsString> {
+        &self.overrides
+    }
+
+    /// Sets the variables that only a persistent worker has.
+    pub(super) fn set_worker_vars(&mut self, worker_number: u64) {
+        self.set(WORKER_ENV, worker_number.to_string());
+        // A first-level `bash -c` also reads `~/.bashrc` if its stdin is a socket.
+        if self.get("SHLVL").is_none_or(|level| level == "0") {
+            self.set("SHLVL", "1");
+        }
     }
 
     /// Returns the names of the bash functions that were exported with `export -f`.

@@ -19,11 +19,14 @@
 //! - [`checkpoint`]: restores and saves checkpoints; [`task_dir`]: prepares and cleans up the task directory;
 //!   [`output_files`]: sends a task's output files.
 //! - [`outcome`]: determines an attempt's outcome; [`memory`]: enforces its memory limit;
-//!   [`run`]: supervises an attempt from spawn to exit.
+//!   [`claims`]: counts the resources that processes hold; [`task_process`]: what lasts as long as a process.
+//! - [`worker`]: persistent workers, which run many tasks.
+//! - [`start`]: starts an attempt's task; [`pipes`]: waits for it and reads its output; [`run`]: supervises it.
 //! - This module: [`CommandExecutor`], which holds the jobs and the threads that run their attempts.
 
 mod attempt;
 mod checkpoint;
+mod claims;
 mod command;
 mod disk_space;
 mod environment;
@@ -37,6 +40,7 @@ mod outcome;
 mod output_files;
 mod output_sink;
 mod path_search;
+mod pipes;
 mod resources;
 mod run;
 mod service;
@@ -44,10 +48,13 @@ mod setup;
 mod shell;
 mod spawn;
 mod spill;
+mod start;
 mod stdin_chunk;
 mod stop;
 mod task_dir;
+mod task_process;
 mod tree;
+mod worker;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -68,6 +75,7 @@ pub(crate) use host_context::{FDS_PER_ATTEMPT, HostContext};
 pub(crate) use output_sink::OutputBudget;
 use output_sink::OutputSink;
 use stop::{ReplicaStopReason, StopHandle};
+use worker::pool::WorkerPool;
 
 /// Stack size of an attempt's thread. The thread reads the task's pipes into a 64 KiB stack buffer.
 const STACK_BYTES: usize = 256 << 10;
@@ -85,6 +93,7 @@ pub(crate) struct CommandExecutor {
     pub(crate) task_pool: SlotPool,
     /// Threads for service replicas, which do not occupy task slots.
     pub(crate) service_pool: SlotPool,
+    pub(crate) workers: Arc<WorkerPool>,
     listener: Arc<dyn AttemptListener>,
     output_budget: Arc<OutputBudget>,
 }
@@ -98,12 +107,15 @@ impl CommandExecutor {
     ) -> Self {
         let task_pool = SlotPool::new(slot_count, |_| "task".to_owned(), STACK_BYTES);
         let service_pool = SlotPool::new(MAX_SLOTS, |_| "service".to_owned(), STACK_BYTES);
+        let workers = Arc::new(WorkerPool::default());
+        workers.set_slots(slot_count);
         Self {
             host,
             jobs: BTreeMap::new(),
             stop_handles: BTreeMap::new(),
             task_pool,
             service_pool,
+            workers,
             listener,
             output_budget,
         }
@@ -184,11 +196,15 @@ impl CommandExecutor {
             reporter,
             stop_handle,
         });
+        let workers = Arc::clone(&self.workers);
+        if attempt.is_persistent() {
+            workers.reopen_job(task.job);
+        }
         pool.submit(id, move |slot_context| {
             if report_start && !attempt.needs_gpus() {
                 attempt.reporter.report(AttemptEvent::Started, true);
             }
-            attempt.run_in_slot(slot_context);
+            attempt.run_in_slot(workers, slot_context);
         });
         Ok(())
     }
@@ -254,12 +270,12 @@ impl Drop for CommandExecutor {
 
 impl CommandAttempt {
     /// Runs the attempt on the current thread. Requeues the attempt if the host is temporarily out of system resources.
-    fn run_in_slot(mut self: Box<Self>, slot_context: &SlotContext<'_>) {
+    fn run_in_slot(mut self: Box<Self>, workers: Arc<WorkerPool>, slot_context: &SlotContext<'_>) {
         self.slot = slot_context.slot;
         // A job that reserves CPUs pins this thread to them. The affinity persists, so the thread cannot be reused for
         // another attempt.
         let pins_thread = self.job.spec.cpus > 0;
-        let completion = match panics::catch(|| run::run_attempt(&mut self)) {
+        let completion = match panics::catch(|| run::run_attempt(&mut self, &workers)) {
             Ok(_) if self.stop_handle.is_withdrawn() => return,
             // The interruption may have killed the job's setup script, which is then not at fault.
             Ok(Ok(AttemptCompletion::CommandFinished { process: None, streamed_bytes: 0, .. }))
@@ -272,7 +288,8 @@ impl CommandAttempt {
                 AttemptCompletion::without_process(capacity::starvation_outcome(&self.host.name, &error.to_string()))
             }
             Ok(Err(error)) => {
-                return slot_context.requeue(self.id, &error, move |slot_context| self.run_in_slot(slot_context));
+                return slot_context
+                    .requeue(self.id, &error, move |slot_context| self.run_in_slot(workers, slot_context));
             }
             Err(panic) => {
                 slot_context.retire_thread();

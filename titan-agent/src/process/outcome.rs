@@ -44,7 +44,7 @@ pub(super) enum TerminationReason {
     CacheEvicted,
     /// Output that was buffered on disk could not be read back.
     OutputLost,
-    /// The task's stdin was incomplete, or a declared output could not be collected.
+    /// The task's stdin was incomplete, a declared output could not be collected, or a worker gave no valid status.
     IoFailed { message: String },
 }
 

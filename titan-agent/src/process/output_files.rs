@@ -48,7 +48,7 @@ pub(super) fn send(
     if outputs.is_empty() {
         return Ok(());
     }
-    let (workspace, changes) = task_dir.scan_changes();
+    let (workspace, changes, open_paths) = task_dir.scan_changes();
     let sends_all_changes = runs_in_project_copy && *outputs == [OutputPattern::everything()];
     let OutputPaths { paths: output_paths, skipped: skip_warnings } = if sends_all_changes {
         let output_changes = changes
@@ -57,10 +57,15 @@ pub(super) fn send(
             .filter(|change| change.role == ChangeRole::Output && !outside::is_mirrored(&change.path));
         OutputPaths::partition(&workspace.path, output_changes.map(|change| change.path.clone()).collect())
     } else {
-        collect::find_outputs(&workspace.path, outputs, &attempt.options.optional_outputs)
-            .map_err(SendOutputsError::Failed)?
+        collect::find_outputs(&workspace.path, outputs, &attempt.options.optional_outputs, |path| {
+            workspace.is_worker_file(path)
+        })
+        .map_err(SendOutputsError::Failed)?
     };
     skip_warnings.into_iter().for_each(|warning| attempt.warn(warning.to_string()));
+    if output_paths.iter().any(|relative_path| open_paths.is_writable(relative_path)) {
+        attempt.warn("a persistent worker has reported a task's status while an output was still open; what it writes to that file later is not downloaded".to_owned());
+    }
     // The manager adds a reserved input path to request build caches, such as `target/`, for use by dependent tasks.
     let mut sendable_caches = match attempt.inputs.task_inputs.iter().any(|input| input.path == CACHE_REQUEST_PATH) {
         true => {
@@ -137,7 +142,12 @@ pub(super) fn send(
                 let original_input = workspace
                     .find_input(relative_path)
                     .filter(|_| is_new_or_modified || !workspace.is_implied_dir(relative_path));
-                next_file.set(change.filter(|change| change.size_bytes >= MIN_REFERENCED_BYTES));
+                // A file that a persistent worker has open stays in place, so a stored result cannot refer to it.
+                next_file.set(
+                    change.filter(|change| {
+                        change.size_bytes >= MIN_REFERENCED_BYTES && !open_paths.contains(&change.path)
+                    }),
+                );
                 archive::pack_entry(&workspace.path, relative_path, content, original_input, &mut write_record)?;
                 next_file.set(None);
                 sent_paths.insert(change.map_or(relative_path, |change| &change.path).clone());

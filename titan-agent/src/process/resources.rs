@@ -4,6 +4,7 @@
 //! starting at 0.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::ControlFlow;
 use std::sync::{Arc, Mutex, OnceLock};
 
 use titan_platform::cgroup::{DelegatedCgroup, TaskCgroup};
@@ -45,13 +46,13 @@ impl ResourceAllocator {
     /// Acquires the cores, GPUs and custom resources that `job` requests.
     ///
     /// May block until a GPU is free: the manager only counts GPUs, so it can start an attempt while the particular
-    /// GPUs that the attempt's environment allows are busy.
+    /// GPUs that the attempt's environment allows are busy. `on_busy` is called before each wait.
     pub(super) fn acquire(
         self: &Arc<Self>,
         job: &CommandJob,
         host_name: &str,
         environment: &TaskEnvironment,
-        is_stop_requested: impl Fn() -> bool,
+        on_busy: impl FnMut() -> ControlFlow<()>,
     ) -> Result<ResourceGrant, AttemptOutcome> {
         // A job requests GPUs either with `--gpus` or as a custom resource. A custom resource applies only within
         // its batch.
@@ -59,7 +60,7 @@ impl ResourceAllocator {
             GpuRequest { thousandths: job.required_gpu_thousandths(), is_exclusive: job.gpu_thousandths > 0 };
         let get_env = |name: &str| environment.get(name).map(|value| value.to_string_lossy().into_owned());
         let gpu_assignment = (gpu_request.thousandths > 0)
-            .then(|| self.gpus.assign(gpu_request, &get_env, host_name, is_stop_requested))
+            .then(|| self.gpus.assign(gpu_request, &get_env, host_name, on_busy))
             .transpose()?;
         let mut grant = self.acquire_non_gpu_resources(job);
         grant.gpu_assignment = gpu_assignment;

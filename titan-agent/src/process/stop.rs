@@ -112,9 +112,9 @@ impl StopHandle {
         lock(&self.0).is_interrupted
     }
 
-    /// Records that the task's process has exited. From now on, [`Self::interrupt`] has no effect.
-    pub(super) fn mark_exited(&self) {
-        lock(&self.0).has_exited = true;
+    /// Records whether the task has stopped running. While it has, [`Self::interrupt`] has no effect.
+    pub(super) fn set_exited(&self, has_exited: bool) {
+        lock(&self.0).has_exited = has_exited;
     }
 
     pub(super) fn has_exited(&self) -> bool {

@@ -4,27 +4,33 @@
 //! A *workspace* ([`TaskWorkspace`]) is a task directory together with the state of its inputs. Workspaces are pooled,
 //! so that the inputs that a job's tasks share need not be copied for every task. The *host cache* is a directory that
 //! outlives the batch.
+//!
+//! A persistent worker keeps its directory for many attempts. [`reuse`] has the steps between them.
+
+mod reuse;
 
 use std::collections::BTreeSet;
 use std::fs;
 use std::io::PipeReader;
 use std::path::{Path, PathBuf};
-use std::sync::PoisonError;
+use std::sync::{Arc, PoisonError};
 
 use titan_fs::cache;
-use titan_proto::files::{FileEntryKind, OutputPattern, parent_dirs};
+use titan_proto::command::ProjectId;
+use titan_proto::files::{FileEntry, FileEntryKind, OutputPattern, parent_dirs};
 use titan_proto::message::{AttemptOutcome, RetainedFiles, ToManager};
 
 use super::attempt::CommandAttempt;
 use super::checkpoint;
+use super::host_context::HostContext;
 use super::stop::is_stop_requested;
-use crate::attempt_events::AttemptEvent;
+use crate::attempt_events::{AttemptEvent, AttemptReporter};
 use crate::files::changes::FileChange;
 use crate::files::materialize::MaterializeError;
 use crate::files::pool::{WorkspacePermit, WorkspaceRequest, total_bytes};
-use crate::files::retained::move_files;
+use crate::files::retained::{AttemptKey, move_files, summarize};
 use crate::files::start_marker::changes_since;
-use crate::files::workspace::{TaskWorkspace, WorkspaceChanges};
+use crate::files::workspace::{OpenPaths, TaskWorkspace, WorkspaceChanges};
 use crate::files::{StagedInputs, project_cache};
 use crate::scratch;
 
@@ -33,18 +39,40 @@ pub(super) struct TaskDirectory {
     pub(super) workspace: TaskWorkspace,
     /// The agent's scratch directory on the same file system as the task directory.
     scratch_dir: PathBuf,
-    /// The pool's permission to use a workspace, or `None` if the workspace is not pooled.
+    host: Arc<HostContext>,
+    /// The attempt that uses the directory, or that has used it last.
+    attempt_key: AttemptKey,
+    reporter: AttemptReporter,
+    project: Option<ProjectId>,
+    shared_inputs: Option<Arc<Vec<FileEntry>>>,
+    task_inputs: Arc<Vec<FileEntry>>,
+    is_pooled: bool,
+    /// The pool's permission to use a workspace. An idle worker has none, so that no attempt waits for it.
     permit: Option<WorkspacePermit>,
     /// The cached result of scanning the directory for the task's changes.
     changes: Option<WorkspaceChanges>,
+    /// What a persistent worker had open at the end of its task.
+    open_paths: OpenPaths,
     /// Paths of the outputs that were sent to the manager.
     pub(super) sent_paths: BTreeSet<Vec<u8>>,
 }
 
+/// The state of the process that a task directory was prepared for.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum DirectoryUser {
+    Exited,
+    /// It is a persistent worker that waits for its next task.
+    Running,
+}
+
 impl TaskDirectory {
     /// Prepares a directory with the attempt's inputs. If the disk is full, evicts caches, and then waits for other
-    /// attempts to finish.
-    pub(super) fn prepare(attempt: &CommandAttempt, stop_pipe: &PipeReader) -> Result<Self, AttemptOutcome> {
+    /// attempts to finish. `stop_idle_worker` frees the directory of an idle worker, and returns false if there is none.
+    pub(super) fn prepare(
+        attempt: &CommandAttempt,
+        stop_pipe: &PipeReader,
+        stop_idle_worker: impl Fn() -> bool,
+    ) -> Result<Self, AttemptOutcome> {
         let host = &attempt.host;
         let inputs = &attempt.inputs;
         let job = &attempt.job.spec;
@@ -103,14 +131,28 @@ impl TaskDirectory {
                     return Ok(Self {
                         workspace,
                         scratch_dir: scratch_dir.to_owned(),
+                        host: Arc::clone(host),
+                        attempt_key: attempt.key(),
+                        reporter: attempt.reporter.clone(),
+                        project: job.project,
+                        shared_inputs: inputs.shared_inputs.clone(),
+                        task_inputs: Arc::clone(&inputs.task_inputs),
+                        is_pooled,
                         permit,
                         changes: None,
+                        open_paths: OpenPaths::default(),
                         sent_paths: BTreeSet::new(),
                     });
                 }
                 Err(error) => {
                     if error.is_disk_full() && evictor.evict_for_write(scratch_dir, input_bytes, &mut mark) {
                         continue;
+                    }
+                    if error.is_disk_full() {
+                        let has_freed_directory = stop_idle_worker();
+                        if has_freed_directory {
+                            continue;
+                        }
                     }
                     if !error.is_disk_full() || !permit.as_ref().is_some_and(WorkspacePermit::has_other_workspaces) {
                         return Err(error.into_outcome(&host.name));
@@ -125,17 +167,17 @@ impl TaskDirectory {
         &self.workspace.path
     }
 
-    /// Returns the workspace and the task's changes to it, scanning the directory on the first call. The task must have
-    /// exited.
-    pub(super) fn scan_changes(&mut self) -> (&TaskWorkspace, &WorkspaceChanges) {
+    /// Returns the workspace, the task's changes to it, and what a persistent worker has open in it. Scans the directory
+    /// on the first call. The task must have finished.
+    pub(super) fn scan_changes(&mut self) -> (&TaskWorkspace, &WorkspaceChanges, &OpenPaths) {
         let changes = self.changes.get_or_insert_with(|| self.workspace.scan());
-        (&self.workspace, changes)
+        (&self.workspace, changes, &self.open_paths)
     }
 
     /// Removes the directory or returns it to the pool. If `should_retain_unsent` is set, the files that the task wrote
     /// but that were not sent to the manager are first moved to the host cache.
-    pub(super) fn release(mut self, attempt: &CommandAttempt, should_retain_unsent: bool) {
-        let host = &attempt.host;
+    pub(super) fn release(mut self, should_retain_unsent: bool) {
+        let host = Arc::clone(&self.host);
         let task_dir_path = self.workspace.path.clone();
         // The parent directory belongs to this task alone, and is reused for another task if it is left empty.
         let private_parent = task_dir_path.parent().unwrap_or(&task_dir_path);
@@ -146,70 +188,87 @@ impl TaskDirectory {
             return;
         }
         let _shutdown_guard = host.shutdown_lock.read().unwrap_or_else(PoisonError::into_inner);
-        let mut changes = self.changes.take().unwrap_or_else(|| self.workspace.scan());
-        let (sent_changes, unsent_changes): (Vec<FileChange>, Vec<FileChange>) =
-            std::mem::take(&mut changes.writes).into_iter().partition(|change| self.sent_paths.contains(&change.path));
-        if sent_changes.iter().any(|change| !change.is_dir) {
-            // Preserve the sent outputs: they may be the only copies until the manager acknowledges the outcome.
-            let files = sent_changes.iter().filter(|change| !change.is_dir).map(|change| &change.path[..]);
-            let sent_dir = host.scratch.register_sent_dir(&self.scratch_dir, attempt.key());
-            let _ = move_files(&task_dir_path, &sent_dir, files, &host.scratch.evictor);
-        }
-        if should_retain_unsent && let Some(retained_files) = self.retain_files(attempt, unsent_changes) {
-            attempt.reporter.report(AttemptEvent::Notice(ToManager::FilesRetained(retained_files)), true);
-        }
+        let changes = self.save_files(DirectoryUser::Exited, should_retain_unsent);
         // Rename the directory, so that the cleanup after an agent crash does not mistake its contents for an
         // unfinished task's files.
-        let is_renamed = self.workspace.rename(self.scratch_dir.join(format!("idle-{}", attempt.id))).is_ok();
+        let is_renamed =
+            self.workspace.rename(self.scratch_dir.join(format!("idle-{}", self.attempt_key.attempt))).is_ok();
         if !host.scratch.recycle_parent(private_parent) {
             cache::force_remove(private_parent);
         }
         // The start marker is a file with which crash cleanup distinguishes the task's changes from its inputs.
         let _ = fs::remove_file(scratch::start_marker_path(&self.scratch_dir, &task_dir_path));
-        match self.permit.take() {
-            Some(permit) if is_renamed && attempt.inputs.shared_inputs.is_some() && self.workspace.reset(&changes) => {
-                permit.release_workspace(attempt.job.spec.project, self.workspace);
-            }
-            _ => cache::force_remove(self.path()),
+        if self.is_pooled && is_renamed && self.shared_inputs.is_some() && self.workspace.reset(&changes) {
+            let permit = self.permit.unwrap_or_else(|| host.workspace_pool.acquire_without_waiting());
+            permit.release_workspace(self.project, self.workspace);
+        } else {
+            cache::force_remove(self.path());
         }
     }
 
-    /// Moves `unsent_changes` to the host cache, along with any files that the task wrote to `..`. Returns a summary of
-    /// the moved files, or `None` if there are none.
-    fn retain_files(&self, attempt: &CommandAttempt, unsent_changes: Vec<FileChange>) -> Option<RetainedFiles> {
-        let attempt_key = attempt.key();
-        let retain = |source_dir: &Path, changes| {
-            attempt
-                .host
-                .retained_store
-                .retain(attempt_key, source_dir, changes, |message| attempt.warn(message))
-                .unwrap_or_else(|error| {
-                    attempt.warn(format!("cannot keep files that were not downloaded, so they are deleted: {error}"));
-                    None
-                })
-        };
-        let task_dir_files = retain(self.path(), unsent_changes);
-        let parent_dir_files =
-            scratch::collect_outside_files(&self.scratch_dir, self.path(), attempt_key).and_then(|outside_dir| {
-                let retained_files = retain(
-                    &outside_dir,
-                    changes_since(&scratch::start_marker_path(&self.scratch_dir, &outside_dir), &outside_dir),
-                );
-                cache::force_remove(&outside_dir);
-                retained_files
-            });
-        if parent_dir_files.is_some() {
-            attempt.warn(
-                "files in ../ are neither downloaded nor passed on; a host keeps them in outside/, a pod does not"
-                    .to_owned(),
-            );
+    /// Moves the files that the attempt wrote out of the directory, and reports those that are retained. Returns the
+    /// changes that remain to be reverted.
+    fn save_files(&mut self, user: DirectoryUser, should_retain_unsent: bool) -> WorkspaceChanges {
+        let mut changes = self.changes.take().unwrap_or_else(|| self.workspace.scan());
+        let sent_paths = std::mem::take(&mut self.sent_paths);
+        let open_paths = (user == DirectoryUser::Running).then_some(&self.open_paths);
+        let worker_files = self.workspace.update_worker_files(self.attempt_key, &mut changes, open_paths, &sent_paths);
+        let (sent_changes, unsent_changes): (Vec<FileChange>, Vec<FileChange>) =
+            std::mem::take(&mut changes.writes).into_iter().partition(|change| sent_paths.contains(&change.path));
+        if sent_changes.iter().any(|change| !change.is_dir) {
+            // Preserve the sent outputs: they may be the only copies until the manager acknowledges the outcome.
+            let files = sent_changes.iter().filter(|change| !change.is_dir).map(|change| &change.path[..]);
+            let sent_dir = self.host.scratch.register_sent_dir(&self.scratch_dir, self.attempt_key);
+            let _ = move_files(self.path(), &sent_dir, files, &self.host.scratch.evictor);
+        }
+        for (author, files) in worker_files.released {
+            self.retain(author, self.path(), files);
+        }
+        // A manager accepts a report only until the attempt's outcome, so a worker's files are reported in advance.
+        let mut summaries = vec![summarize(self.attempt_key, &worker_files.authored)];
+        if should_retain_unsent {
+            summaries.insert(0, self.retain(self.attempt_key, self.path(), unsent_changes));
+            if user == DirectoryUser::Exited {
+                summaries.insert(0, self.retain_parent_dir_files());
+            }
         }
         let merge = |left: RetainedFiles, right: RetainedFiles| RetainedFiles {
             file_count: left.file_count + right.file_count,
             total_bytes: left.total_bytes + right.total_bytes,
             ..left
         };
-        parent_dir_files.into_iter().chain(task_dir_files).reduce(merge)
+        if let Some(retained_files) = summaries.into_iter().flatten().reduce(merge) {
+            self.reporter.report(AttemptEvent::Notice(ToManager::FilesRetained(retained_files)), true);
+        }
+        changes
+    }
+
+    /// Moves files from `source_dir` to the host cache. Returns a summary of them, or `None` if there are none.
+    fn retain(&self, attempt_key: AttemptKey, source_dir: &Path, changes: Vec<FileChange>) -> Option<RetainedFiles> {
+        let result = self.host.retained_store.retain(attempt_key, source_dir, changes, |message| self.warn(message));
+        result.unwrap_or_else(|error| {
+            self.warn(format!("cannot keep files that were not downloaded, so they are deleted: {error}"));
+            None
+        })
+    }
+
+    /// Like [`Self::retain`], for the files that the task wrote to `..`.
+    fn retain_parent_dir_files(&self) -> Option<RetainedFiles> {
+        let outside_dir = scratch::collect_outside_files(&self.scratch_dir, self.path(), self.attempt_key)?;
+        let changes = changes_since(&scratch::start_marker_path(&self.scratch_dir, &outside_dir), &outside_dir);
+        let retained_files = self.retain(self.attempt_key, &outside_dir, changes);
+        cache::force_remove(&outside_dir);
+        if retained_files.is_some() {
+            self.warn(
+                "files in ../ are neither downloaded nor passed on; a host keeps them in outside/, a pod does not"
+                    .to_owned(),
+            );
+        }
+        retained_files
+    }
+
+    fn warn(&self, message: String) {
+        self.host.warn(&self.reporter, message);
     }
 }
 
@@ -245,38 +304,43 @@ fn populate_workspace(
 ) -> Result<TaskWorkspace, MaterializeError> {
     let inputs = &attempt.inputs;
     let to_dir_error = MaterializeError::io_at(b"");
-    let checkpoint_dir = attempt
-        .command
-        .checkpoint
-        .iter()
-        .filter_map(|config| parent_dirs(&config.path).next_back().map(<[u8]>::to_vec));
-    let required_dirs: Vec<Vec<u8>> =
-        attempt.command.outputs.iter().map(OutputPattern::base_dir).chain(checkpoint_dir).collect();
     if !has_input_files(inputs) {
         let mut workspace = TaskWorkspace::create(path).map_err(to_dir_error)?;
-        return workspace.add_task_inputs(&inputs.task_inputs, &required_dirs, &[]).map(|()| workspace);
+        return workspace.add_task_inputs(&inputs.task_inputs, &required_dirs(attempt), &[]).map(|()| workspace);
     }
     let mut workspace = match idle_workspace {
         Some(idle_workspace) => idle_workspace,
         None => TaskWorkspace::create(scratch_dir.join(format!("new-{}", attempt.id))).map_err(&to_dir_error)?,
     };
-    let mut populate = || {
-        inputs
-            .shared_inputs
-            .iter()
-            .try_for_each(|shared_inputs| workspace.sync_shared_inputs(shared_inputs, &inputs.store_dirs))?;
-        workspace.add_task_inputs(&inputs.task_inputs, &required_dirs, &inputs.store_dirs)?;
-        attempt.command.checkpoint.iter().try_for_each(|config| checkpoint::restore(&workspace.path, config))?;
-        workspace
-            .start_tracking(&scratch::start_marker_path(scratch_dir, &path))
-            .and_then(|()| workspace.rename(path.clone()))
-            .map_err(&to_dir_error)
-    };
-    match populate() {
+    let result = add_inputs(attempt, &mut workspace, &scratch::start_marker_path(scratch_dir, &path));
+    match result.and_then(|()| workspace.rename(path).map_err(to_dir_error)) {
         Ok(()) => Ok(workspace),
         Err(error) => {
             cache::force_remove(&workspace.path);
             Err(error)
         }
     }
+}
+
+/// Returns the directories that must exist for the attempt's outputs and its checkpoint.
+fn required_dirs(attempt: &CommandAttempt) -> Vec<Vec<u8>> {
+    let checkpoint_dir = attempt.command.checkpoint.as_ref().and_then(|config| parent_dirs(&config.path).next_back());
+    attempt.command.outputs.iter().map(OutputPattern::base_dir).chain(checkpoint_dir.map(<[u8]>::to_vec)).collect()
+}
+
+/// Adds the attempt's inputs and its checkpoint to a workspace, and starts to track changes.
+fn add_inputs(
+    attempt: &CommandAttempt,
+    workspace: &mut TaskWorkspace,
+    marker_path: &Path,
+) -> Result<(), MaterializeError> {
+    let inputs = &attempt.inputs;
+    if let Some(shared_inputs) = &inputs.shared_inputs {
+        workspace.sync_shared_inputs(shared_inputs, &inputs.store_dirs)?;
+    }
+    workspace.add_task_inputs(&inputs.task_inputs, &required_dirs(attempt), &inputs.store_dirs)?;
+    if let Some(config) = &attempt.command.checkpoint {
+        checkpoint::restore(&workspace.path, config)?;
+    }
+    workspace.start_tracking(marker_path).map_err(MaterializeError::io_at(b""))
 }

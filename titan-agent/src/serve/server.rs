@@ -232,11 +232,18 @@ impl AgentServer {
             self.store_results(inbox, unhandled_events, &result);
         }
         // Drop the executors so that attempts that are waiting for a slot never start.
-        let host_context = self.executors.take().map(|executors| executors.host_context);
-        // If this fails, the watcher tries again and reports the error.
-        let _ = tree::kill_descendants();
+        let (host_context, workers) = self
+            .executors
+            .take()
+            .map(|executors| (executors.host_context, Arc::clone(&executors.commands.workers)))
+            .unzip();
         // The inbox is no longer drained, so close it to unblock its senders.
         inbox.close();
+        if let Some(workers) = workers {
+            workers.stop_all();
+        }
+        // If this fails, the watcher tries again and reports the error.
+        let _ = tree::kill_descendants();
         let shutdown_guard = host_context.as_ref().map(|host_context| host_context.shut_down());
         if matches!(result, Ok(AgentExitReason::Goodbye)) {
             self.scratch.discard_sent_dirs();

@@ -93,6 +93,16 @@ impl Command {
         self
     }
 
+    /// Runs the command as a *persistent worker*, which handles many tasks, like `titan map --persistent`.
+    ///
+    /// The worker reads one line per task from stdin, with the values separated by tabs. It then flushes its output,
+    /// and writes the task's exit code and a newline to the same descriptor. The command cannot have placeholders.
+    #[must_use]
+    pub fn persistent(mut self) -> Self {
+        self.builder.job.is_persistent = true;
+        self
+    }
+
     /// Adds an argument.
     #[must_use]
     pub fn arg(mut self, arg: impl AsRef<OsStr>) -> Self {
@@ -325,7 +335,7 @@ impl Command {
             return Err(error);
         }
         if !self.argv.is_empty() {
-            if !self.argv.iter().any(Template::has_placeholders) {
+            if !self.builder.job.is_persistent && !self.argv.iter().any(Template::has_placeholders) {
                 self.argv.push(parse_template(OsStr::new("{}")));
             }
             self.builder.job.run = RunSpec::Command(self.argv);

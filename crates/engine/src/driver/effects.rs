@@ -9,7 +9,7 @@ use titan_manager::journal::TimelineEvent;
 use titan_manager::{ManagerEffect, ManagerEvent, ManagerRecord, ManagerReport, TaskLifecycle, TaskOutcome, WorkerId};
 use titan_project::files::check::OutputCheck;
 use titan_project::reuse::{RerunReason, TaskSignature};
-use titan_proto::id::{AttemptId, TaskId};
+use titan_proto::id::{AttemptId, JobId, TaskId};
 use titan_proto::message::{AttemptOutcome, ResultSummary, TaskPayload, ToAgent, ToManager};
 use tokio::time::Instant;
 
@@ -202,6 +202,7 @@ impl BatchDriver<'_> {
             }
             ToAgent::Adopt { attempt, task, received_bytes: 0 } => {
                 self.core.sinks.on_attempt_started(attempt, task);
+                self.track_persistent_job(task.job);
                 let files = self.job_tasks[task.job.0 as usize].files(task.index).unwrap_or_default();
                 let output_check = OutputCheck::new(&files);
                 self.queue_command(worker, WorkerCommand::Adopt { attempt, task, output_check });
@@ -212,6 +213,11 @@ impl BatchDriver<'_> {
                     && self.workers.get(&worker).is_some_and(WorkerHandle::can_cache_outputs)
                 {
                     self.queue_command(worker, WorkerCommand::Send(ToAgent::CacheOutputs { job }));
+                }
+                if self.job_tasks[job.0 as usize].is_persistent()
+                    && let Some(handle) = self.workers.get_mut(&worker)
+                {
+                    handle.outbox.push(WorkerCommand::Send(ToAgent::SetResources(handle.resources.clone())));
                 }
             }
             // An adopted agent of another build may not know this message. Its queued tasks then share reserved cores.
@@ -246,8 +252,27 @@ impl BatchDriver<'_> {
         }
     }
 
+    /// Records that a job has an attempt, and may therefore have persistent workers.
+    fn track_persistent_job(&mut self, job: JobId) {
+        if self.job_tasks[job.0 as usize].is_persistent() {
+            self.persistent_jobs.insert(job);
+        }
+    }
+
+    /// Stops the persistent workers of the jobs that have finished, because no agent knows of a job's end.
+    pub(super) fn stop_persistent_workers(&mut self) {
+        for job in self.persistent_jobs.extract_if(.., |job| self.core.manager.is_job_finished(*job)) {
+            for handle in self.workers.values_mut() {
+                handle.outbox.push(WorkerCommand::Send(ToAgent::StopWorkers { job }));
+            }
+        }
+    }
+
     /// Stages an attempt, and sends its start message to the worker.
     fn start_attempt(&mut self, worker: WorkerId, attempt: AttemptId, task: TaskId, attempt_count: u32) {
+        // A successor may need the memory of those workers without having requested it.
+        self.stop_persistent_workers();
+        self.track_persistent_job(task.job);
         // If the job is a service that was updated while this start was waiting, the attempt runs the old definition.
         let superseded_job_tasks = self.services.superseded_starts.remove(&attempt);
         let Some(handle) = self.workers.get(&worker) else { return };
@@ -269,6 +294,7 @@ impl BatchDriver<'_> {
                     is_own_build,
                     // An agent that was taken over from an older release does not know the option.
                     is_unbuffered: is_own_build && self.staging.is_line_buffered,
+                    worker_line: job_tasks.worker_line(task.index),
                     has_single_slot,
                     attempt,
                     task,

@@ -8,6 +8,7 @@ use titan_launch::LaunchErrorKind;
 use titan_manager::journal::{HostTraffic, TimelineEvent};
 use titan_manager::{ManagerEvent, WorkerId};
 use titan_platform::fd_limit;
+use titan_proto::command::HostResources;
 use titan_proto::id::AttemptId;
 use titan_proto::message::{MAX_REASON_CHARS, ToManager};
 use titan_proto::time::Timestamp;
@@ -99,6 +100,11 @@ impl BatchDriver<'_> {
                         is_local,
                         is_own_build: info.build == titan_agent::build_id(),
                         slots: capacity.slots,
+                        resources: HostResources {
+                            cores: capacity.cores,
+                            memory_bytes: capacity.memory_bytes,
+                            custom: capacity.resources.clone(),
+                        },
                         is_disconnected: false,
                     },
                 );

@@ -59,6 +59,8 @@ use titan_launch::Launcher;
 use titan_manager::journal::recovered::RecordedWarnings;
 use titan_manager::{HostId, JobSpec, ManagerEvent, WorkerId};
 use titan_project::reuse::ReuseCache;
+use titan_proto::command::HostResources;
+use titan_proto::id::JobId;
 use titan_store::dir::BatchDir;
 use titan_store::naming::TaskNaming;
 use titan_store::request::RequestEnvelope;
@@ -158,6 +160,7 @@ struct WorkerHandle {
     /// Whether the agent is from the same build as this manager.
     is_own_build: bool,
     slots: u32,
+    resources: HostResources,
     /// Whether the connection was lost and reconnecting has failed at least once.
     is_disconnected: bool,
 }
@@ -195,6 +198,8 @@ pub(crate) struct BatchDriver<'a> {
     job_tasks: Vec<Arc<dyn JobTasks>>,
     staging: TaskStaging,
     output_locations: OutputLocations,
+    /// The jobs whose persistent workers may be running.
+    persistent_jobs: BTreeSet<JobId>,
     services: ServiceVersions<'a>,
     service_logs: ServiceLogWriter,
     /// Supervisors that have not been spawned yet.
@@ -239,6 +244,7 @@ impl<'a> BatchDriver<'a> {
             job_tasks,
             staging,
             output_locations,
+            persistent_jobs: BTreeSet::new(),
             services,
             service_logs: ServiceLogWriter::new(directory.path()),
             pending_supervisors: supervisors,
@@ -395,6 +401,7 @@ impl<'a> BatchDriver<'a> {
             self.handle_event(ManagerEvent::Slept { duration });
         }
         self.update_timeline();
+        self.stop_persistent_workers();
         self.core.refresh();
         let events = self.allocations.autoscale(&self.core.manager, Instant::now());
         events.into_iter().for_each(|event| self.handle_event(event));

@@ -22,7 +22,7 @@ use titan_project::files::provenance::ProvenanceCheck;
 use titan_project::files::{InputError, SharedVersionIndex, TaskFiles};
 use titan_project::reuse::TaskSignature;
 use titan_project::snapshot::InputSnapshot;
-use titan_proto::command::{AttemptLimits, AttemptOptions, CommandTask};
+use titan_proto::command::{AttemptLimits, AttemptOptions, CommandArg, CommandTask};
 use titan_proto::files::FileSetId;
 use titan_proto::id::{AttemptId, JobId, TaskId};
 use titan_proto::message::{TaskPayload, ToAgent};
@@ -103,6 +103,8 @@ pub(crate) struct StagingRequest {
     pub limits: Option<AttemptLimits>,
     /// See [`AttemptOptions::is_unbuffered`].
     pub is_unbuffered: bool,
+    /// See [`AttemptOptions::worker_line`].
+    pub worker_line: Option<CommandArg>,
 }
 
 /// The result of staging an attempt.
@@ -126,12 +128,12 @@ pub(crate) struct PreparedStart {
 
 impl StagingRequest {
     fn into_start(self, files: &TaskFiles, file_sets: Vec<(FileSetId, Arc<InputListing>)>) -> Box<PreparedStart> {
-        let Self { attempt, task, attempt_count, mut command, limits, is_unbuffered, .. } = self;
+        let Self { attempt, task, attempt_count, mut command, limits, is_unbuffered, worker_line, .. } = self;
         command.inputs = file_sets.iter().map(|(set_id, _)| *set_id).collect();
         command.outputs = files.outputs.iter().map(|output| output.pattern.clone()).collect();
         let optional_outputs = (0..).zip(&files.outputs).filter(|(_, output)| output.is_optional);
         let optional_outputs = optional_outputs.map(|(index, _)| index).collect();
-        let options = AttemptOptions { limits, optional_outputs, is_unbuffered };
+        let options = AttemptOptions { limits, optional_outputs, is_unbuffered, worker_line };
         let payload = if options == AttemptOptions::default() {
             TaskPayload::Command(command)
         } else {

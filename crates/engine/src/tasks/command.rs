@@ -168,6 +168,17 @@ impl JobTasks for CommandTasks {
         }))
     }
 
+    fn is_persistent(&self) -> bool {
+        self.job.is_persistent
+    }
+
+    fn worker_line(&self, index: u32) -> Option<CommandArg> {
+        if !self.job.is_persistent {
+            return None;
+        }
+        TaskCommand::new(&self.job, &self.substitution_values(index)?, self.number(index)).worker_line()
+    }
+
     fn files(&self, index: u32) -> Result<TaskFiles, TaskError> {
         self.substitution_values(index)
             .map_or(Ok(TaskFiles::default()), |values| self.files_for_values(&values, self.number(index)))
@@ -230,6 +241,7 @@ pub fn task_files(job: &Job, values: &[Vec<u8>], number: u64, runs_in_scratch: b
     let mut files = TaskFiles { shared_inputs, is_synced: job.sync.is_some(), ..TaskFiles::default() };
     job.checkpoint.iter().try_for_each(|checkpoint| checkpoint.expand_path(values, number).map(drop))?;
     job.check_row_paths(values, number)?;
+    job.check_worker_line(values)?;
     for input in &job.inputs {
         match input {
             InputSpec::JobOutputs(other_job) => files.input_jobs.push(*other_job),

@@ -39,11 +39,13 @@ use titan_project::files::named::NamedPaths;
 use titan_project::files::{InputError, TaskFiles};
 use titan_project::reuse::TaskSignature;
 use titan_proto::codec;
+use titan_proto::command::CommandArg;
 use titan_proto::files::BlobId;
 use titan_proto::message::TaskPayload;
 use titan_spec::batch::TaskArray;
 use titan_spec::batch::deferred::DeferredArray;
 use titan_spec::batch::job::CheckpointError;
+use titan_spec::batch::persistent::WorkerLineError;
 use titan_spec::paths::PathError;
 use tokio::sync::oneshot::error::RecvError;
 
@@ -54,6 +56,8 @@ pub enum TaskError {
     Path(#[from] PathError),
     #[error(transparent)]
     Checkpoint(#[from] CheckpointError),
+    #[error(transparent)]
+    WorkerLine(#[from] WorkerLineError),
     #[error("the position of the task's chunk is unknown")]
     UnknownChunk,
     /// The kernel rejected the options of the task's run.
@@ -78,6 +82,16 @@ pub trait JobTasks: Send + Sync {
     /// Returns the task-specific payload to send to a worker. For a command, this includes everything but its files.
     fn payload(&self, _index: u32) -> TaskPayload {
         TaskPayload::Kernel
+    }
+
+    /// Returns true if persistent workers run the tasks.
+    fn is_persistent(&self) -> bool {
+        false
+    }
+
+    /// Returns the line on which a persistent worker receives the task.
+    fn worker_line(&self, _index: u32) -> Option<CommandArg> {
+        None
     }
 
     /// Returns the files of the task. An error fails the task.

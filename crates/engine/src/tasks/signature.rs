@@ -94,7 +94,11 @@ impl Signer {
         let outputs: Vec<_> =
             outputs.iter().map(|output| (&output.pattern, path_to_bytes(&output.local_dir))).collect();
         let command = TaskCommand::new(job, &values, number);
-        let (args, env) = (command.args(), tasks.env(&command, /* includes_static */ true));
+        let (mut args, env) = (command.args(), tasks.env(&command, /* includes_static */ true));
+        if let Some(line) = command.worker_line() {
+            // No argument contains a NUL byte, so the line cannot be mistaken for one.
+            args.extend([b"\0"[..].into(), line]);
+        }
         let (workdir, stdin) = (tasks.workdir(&values, number), tasks.stdin(&values, number));
         let variables = self.named_variables(job, args.iter().map(|arg| &arg.text).chain(&job.setup), number);
         let has_named_output = outputs.iter().any(|(pattern, _)| !pattern.is_glob);
@@ -166,6 +170,9 @@ impl Signer {
         }
         texts.extend(job.env.iter().map(|variable| command.value(&variable.value).text));
         texts.extend(tasks.stdin(&values, number));
+        if let Some(line) = command.worker_line() {
+            texts.extend(line.text.split(|byte| *byte == b'\t').map(<[u8]>::to_vec));
+        }
         let local_dir = self.has_local_host.then(|| self.root_pattern.clone());
         let workdir = match tasks.workdir(&values, number) {
             Some(dir) => Some(path_from_bytes(&escape_glob(&dir)).to_owned()).filter(|dir| dir.is_absolute()),

@@ -101,6 +101,11 @@ impl Manager {
         self.workers.values().map(|worker| worker.capacity.memory_bytes).max()
     }
 
+    /// Returns true if all tasks of a job have finished, and it awaits no more.
+    pub fn is_job_finished(&self, job: JobId) -> bool {
+        self.jobs[job].is_finished()
+    }
+
     /// Returns true if an attempt's outcome can still affect its task.
     pub fn is_live(&self, attempt: AttemptId) -> bool {
         self.workers.attempts().get(&attempt).is_some_and(|assignment| assignment.phase.is_live())

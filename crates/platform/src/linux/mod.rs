@@ -1,5 +1,6 @@
 //! The Linux implementation.
 
+mod activity;
 pub mod cgroup;
 mod cgroup_limits;
 pub mod cores;

@@ -8,7 +8,7 @@ use std::collections::{BTreeSet, HashSet};
 use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::FileExt;
-use std::sync::OnceLock;
+use std::sync::{Mutex, OnceLock};
 use std::time::{Duration, Instant};
 
 use rustix::io::Errno;
@@ -19,6 +19,7 @@ use rustix::process::{
 
 use super::memory;
 use super::tag::TaskTag;
+use crate::sync::lock;
 
 /// Delay between kill passes. Each pass finds the children that were forked during the previous pass.
 const KILL_INTERVAL: Duration = Duration::from_millis(1);
@@ -31,6 +32,9 @@ const MONITOR_EXIT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Polling interval while waiting for a process to complete an `exec`.
 const EXEC_POLL_INTERVAL: Duration = Duration::from_millis(1);
 const MAX_EXEC_POLLS: u32 = 100;
+
+/// The root process of every [`ProcessTree`].
+static TREE_ROOTS: Mutex<Vec<Pid>> = Mutex::new(Vec::new());
 
 /// The processes of a task.
 #[derive(Debug)]
@@ -47,6 +51,7 @@ impl ProcessTree {
     /// `env_markers` are `NAME=value` entries. Any orphan that has all of them in its environment is attributed to this
     /// task, so the combination must be unique to the task.
     pub fn new(root: Pid, env_markers: Vec<Vec<u8>>) -> Self {
+        lock(&TREE_ROOTS).push(root);
         Self { root, env_markers }
     }
 
@@ -115,7 +120,7 @@ impl ProcessTree {
     }
 
     /// Returns all processes of the task: the root, the task's orphans, and the descendants of both.
-    fn members(&self) -> HashSet<Pid> {
+    pub(super) fn members(&self) -> HashSet<Pid> {
         let mut subtree_roots = self.task_orphans();
         subtree_roots.push(self.root);
         with_descendants(subtree_roots).collect()
@@ -138,6 +143,12 @@ impl ProcessTree {
         let environment = read_environment(pid);
         let variables: BTreeSet<&[u8]> = environment.split(|byte| *byte == 0).collect();
         self.env_markers.iter().all(|marker| variables.contains(&marker[..]))
+    }
+}
+
+impl Drop for ProcessTree {
+    fn drop(&mut self) {
+        lock(&TREE_ROOTS).retain(|root| *root != self.root);
     }
 }
 
@@ -206,7 +217,8 @@ fn children(pid: Pid) -> Vec<Pid> {
 
 /// Returns the orphans that were re-parented to this process.
 ///
-/// The kernel makes them children of the main thread, which spawns no processes of its own.
+/// The kernel makes them children of the main thread, which spawns no processes of its own. It does the same with a
+/// root that outlives the thread that spawned it. Such a root is no orphan, because its owner still waits for it.
 fn adopted_orphans() -> Vec<Pid> {
     static CHILDREN_FILE: OnceLock<File> = OnceLock::new();
     if CHILDREN_FILE.get().is_none()
@@ -220,7 +232,9 @@ fn adopted_orphans() -> Vec<Pid> {
     while let Ok(length @ 1..) = file.read_at(&mut buffer, text.len() as u64) {
         text.extend_from_slice(&buffer[..length]);
     }
-    parse_pids(&String::from_utf8_lossy(&text))
+    let mut orphans = parse_pids(&String::from_utf8_lossy(&text));
+    orphans.retain(|pid| !lock(&TREE_ROOTS).contains(pid));
+    orphans
 }
 
 pub(super) fn read_pids(file: &std::path::Path) -> Vec<Pid> {

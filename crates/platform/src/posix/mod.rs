@@ -7,6 +7,7 @@ pub mod executable;
 #[cfg_attr(not(target_vendor = "apple"), path = "extensions/linux.rs")]
 mod extensions;
 pub mod fs;
+mod lsof;
 pub(crate) mod machine;
 pub(crate) mod network;
 mod ps;

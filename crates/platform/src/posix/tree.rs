@@ -11,9 +11,10 @@ use std::time::Duration;
 
 use rustix::process::{Pid, Signal, getpid, kill_process, kill_process_group, test_kill_process_group};
 
+use super::lsof;
 use super::ps::{self, PsEntry};
-use crate::process_ids;
 use crate::sync::lock;
+use crate::{OpenFile, ProcessUsage, process_ids};
 
 /// Delay between kill passes. Each pass finds the children that were forked during the previous pass.
 const KILL_INTERVAL: Duration = Duration::from_millis(5);
@@ -74,6 +75,22 @@ impl ProcessTree {
         // A group that contains only zombies still exists, and init may be slow to reap them, so also check for live
         // members.
         self.prune_empty_groups() || self.scan_members(Duration::ZERO, |_| ()).is_ok_and(|members| members.is_empty())
+    }
+
+    /// Lists the files that the processes in the known groups have open, and their working directories.
+    pub fn open_files(&self) -> io::Result<Vec<OpenFile>> {
+        let groups: Vec<Pid> = lock(&self.groups).iter().copied().collect();
+        lsof::open_files(&groups)
+    }
+
+    /// Returns no usage, because running `ps` for it would take longer than a short task.
+    pub fn usage(&self) -> ProcessUsage {
+        ProcessUsage::default()
+    }
+
+    /// Returns false, because POSIX does not show what a process waits for.
+    pub fn is_reading_stdin(&self, _socket_inode: u64) -> bool {
+        false
     }
 
     /// Forgets the groups that no longer exist, because their IDs can be reused. Returns true if no group remains.

@@ -16,6 +16,7 @@ use titan_proto::command::THOUSANDTHS_PER_GPU;
 use super::input::{InputSpec, StdinSpec};
 use super::job::{Checkpoint, CheckpointError, Job, ProjectSync, Workdir};
 use super::limits::LimitError;
+use super::persistent::PersistentError;
 use crate::glob::ExcludePattern;
 use crate::paths::{DeclaredInput, PathError};
 use crate::project_dir::ProjectDir;
@@ -107,6 +108,7 @@ pub enum JobOption {
     Checkpoint,
     CheckpointInterval,
     Idempotent,
+    Persistent,
 }
 
 impl JobOption {
@@ -130,6 +132,7 @@ impl JobOption {
             Self::Checkpoint => "checkpoint",
             Self::CheckpointInterval => "checkpoint_interval",
             Self::Idempotent => "idempotent",
+            Self::Persistent => "persistent",
         }
     }
 }
@@ -158,6 +161,8 @@ pub enum JobErrorKind {
     AgentPlaceholderInLimit,
     #[error(transparent)]
     Limit(Box<LimitError>),
+    #[error(transparent)]
+    Persistent(PersistentError),
 }
 
 impl JobBuilder {
@@ -245,6 +250,9 @@ impl JobBuilder {
         let needs_scratch = job.is_command() && job.has_files() && (job.service.is_none() || !job.inputs.is_empty());
         if matches!(job.workdir, Workdir::Path(_)) && needs_scratch {
             reject(JobOption::Workdir, JobErrorKind::WorkdirConflictsWithFiles);
+        }
+        if let Err(error) = job.check_persistent() {
+            reject(JobOption::Persistent, JobErrorKind::Persistent(error));
         }
         if job.stdin.is_chunk() && has_value_placeholders(&job) {
             reject(JobOption::Stdin, JobErrorKind::PlaceholderWithChunkedStdin);

@@ -40,6 +40,10 @@ pub struct Job {
     /// The shell that runs the job's scripts, instead of `/bin/sh`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub interpreter: Option<Interpreter>,
+    /// Whether the command starts a *persistent worker*: a process that handles many tasks, and reads the values of
+    /// each from its stdin. Since batch format 6.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_persistent: bool,
     /// The source of each task's values, which are substituted for the placeholders in the job's templates.
     pub values: JobValues,
     /// Files that are uploaded for each task.

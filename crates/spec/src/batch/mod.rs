@@ -17,6 +17,7 @@
 //! - [`join`]: pairs the rows of two jobs.
 //! - [`lists`]: values that are read from lists while the batch runs.
 //! - [`packing`]: passing multiple values to one task.
+//! - [`persistent`]: passing tasks to a process that handles many of them.
 //! - [`output`]: how task output is printed and saved.
 //! - [`host_request`]: the options that selected the batch's hosts.
 
@@ -35,6 +36,7 @@ pub mod lists;
 pub mod output;
 pub mod packing;
 pub mod path_template;
+pub mod persistent;
 pub mod row_paths;
 pub mod service;
 pub mod translate;

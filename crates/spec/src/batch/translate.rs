@@ -172,6 +172,11 @@ impl<'a> TaskCommand<'a> {
         }
     }
 
+    /// Returns the line on which a persistent worker receives the task, if the job has such workers.
+    pub fn worker_line(&self) -> Option<CommandArg> {
+        self.job.worker_line(self.values.len()).map(|line| self.value(&line))
+    }
+
     /// Expands the value of an environment variable.
     pub fn value(&self, template: &Template) -> CommandArg {
         if self.has_translated_paths() {

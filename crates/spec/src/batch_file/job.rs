@@ -33,6 +33,7 @@ const JOB_SCHEMA: SectionSchema = SectionSchema {
         "command",
         "shell",
         "interpreter",
+        "persistent",
         "kernel",
         "params",
         "array",
@@ -169,6 +170,7 @@ pub(super) fn read<'t>(
     job.name = name;
     job.rerun = reader.section.parse_with("rerun", parse_rerun);
     job.run = reader.read_run_spec().unwrap_or_default();
+    job.is_persistent = reader.section.boolean("persistent") == Some(true);
     job.inputs = reader.read_inputs();
     job.outputs = reader.read_outputs();
     // The consumers are known only once all jobs are read.
@@ -267,6 +269,9 @@ impl JobReader<'_, '_, '_> {
                 }
                 JobErrorKind::Limit(error) => {
                     self.report(spans.value_span(key), error.to_string(), error.hint().unwrap_or_default());
+                }
+                JobErrorKind::Persistent(error) => {
+                    self.report(span, error.to_string(), error.hint().unwrap_or_default())
                 }
                 _ => self.report(span, kind.to_string(), ""),
             }

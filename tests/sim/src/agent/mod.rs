@@ -435,6 +435,8 @@ impl SimAgent {
             }
             AgentEffect::PrepareJob { .. }
             | AgentEffect::CacheOutputs { .. }
+            | AgentEffect::SetResources(_)
+            | AgentEffect::StopWorkers { .. }
             | AgentEffect::SetEndpoints { .. }
             | AgentEffect::SetSlots(_) => {}
             // Hold back the outcome until the new manager adopts the attempt. `resend` then sends it.

@@ -14,7 +14,7 @@ fn glob(text: &str) -> OutputPattern {
 
 /// Returns the paths that would be sent for `outputs`, or the error message.
 fn collect_paths(dir: &Path, outputs: &[OutputPattern]) -> Result<Vec<String>, String> {
-    let output_paths = find_outputs(dir, outputs, &[]).map_err(|error| error.to_string())?;
+    let output_paths = find_outputs(dir, outputs, &[], |_| false).map_err(|error| error.to_string())?;
     Ok(output_paths.paths.into_iter().map(|path| String::from_utf8(path).unwrap()).collect())
 }
 
@@ -54,7 +54,7 @@ fn skips_symlinks_that_escape_task_directory() {
     symlink("a.png", path.join("out/inside")).unwrap();
     assert_eq!(collect_paths(path, &[literal("out/inside")]).unwrap(), ["out/inside"]);
     symlink("../../secret", path.join("out/outside")).unwrap();
-    let output_paths = find_outputs(path, &[literal("out")], &[]).unwrap();
+    let output_paths = find_outputs(path, &[literal("out")], &[], |_| false).unwrap();
     assert!(output_paths.paths.contains(&b"out/a.png"[..]) && !output_paths.paths.contains(&b"out/outside"[..]));
     assert_eq!(
         output_paths.skipped.iter().map(OutputError::to_string).collect::<Vec<_>>(),

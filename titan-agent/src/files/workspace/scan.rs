@@ -18,6 +18,8 @@ use crate::files::walk::walk;
 pub(crate) struct WorkspaceChanges {
     /// The files, directories and symlinks that the task created or modified, sorted by path.
     pub(crate) writes: Vec<FileChange>,
+    /// The current state of a persistent worker's own files. They are not among the `writes`.
+    pub(super) worker_files: Vec<FileChange>,
     /// The inputs that the task modified or deleted.
     pub(crate) invalidated_inputs: Vec<FileEntry>,
     pub(crate) cache_roots: BuildCacheRoots,
@@ -131,26 +133,46 @@ impl TaskWorkspace {
             // directory's metadata.
             original_stamp.take_if(|original_stamp| Some(*original_stamp) != current_stamp);
         }
-        let (writes, cache_roots) = collector.finish();
-        WorkspaceChanges { writes, invalidated_inputs, cache_roots, paths_to_delete, modes_to_restore }
+        let (mut writes, cache_roots) = collector.finish();
+        // A change to a directory that is an input stays the task's, like the matching entry in `invalidated_inputs`.
+        let is_workers = |change: &mut FileChange| {
+            self.is_worker_file(&change.path) && !(change.is_dir && self.task_inputs.contains_key(&change.path))
+        };
+        let worker_files = writes.extract_if(.., is_workers).collect();
+        WorkspaceChanges { writes, worker_files, invalidated_inputs, cache_roots, paths_to_delete, modes_to_restore }
     }
 
     /// Deletes everything except the intact shared inputs. Returns false if the cleanup failed, in which case the
     /// workspace must not be reused.
     pub(crate) fn reset(&mut self, changes: &WorkspaceChanges) -> bool {
         self.task_inputs.clear();
+        self.reusable_inputs.clear();
+        self.worker_files.clear();
         self.min_inconclusive_ctime = None;
+        self.revert(changes)
+    }
+
+    /// Deletes what is neither an intact shared input, nor still recorded as a task's input or a worker's file. Returns
+    /// false if that failed.
+    pub(super) fn revert(&self, changes: &WorkspaceChanges) -> bool {
         let set_mode = |rel_path: &[u8], mode| {
             fs::set_permissions(self.path.join(as_path(rel_path)), Permissions::from_mode(mode)).is_ok()
         };
         let are_modes_restored =
             set_mode(b"", 0o700) && changes.modes_to_restore.iter().all(|(rel_path, mode)| set_mode(rel_path, *mode));
-        let try_remove = |rel_path: &&Vec<u8>| {
-            let path = self.path.join(as_path(rel_path));
-            cache::force_remove(&path);
-            fs::symlink_metadata(&path).is_err_and(|error| error.kind() == io::ErrorKind::NotFound)
-        };
-        let removed_count = changes.paths_to_delete.iter().filter(try_remove).count();
-        removed_count == changes.paths_to_delete.len() && are_modes_restored
+        let mut are_all_removed = true;
+        for rel_path in &changes.paths_to_delete {
+            if !self.task_inputs.contains_key(rel_path) && !self.is_worker_file(rel_path) {
+                are_all_removed &= self.remove(rel_path);
+            }
+        }
+        are_all_removed && are_modes_restored
+    }
+
+    /// Deletes a file or a directory tree. Returns false if it still exists.
+    pub(super) fn remove(&self, rel_path: &[u8]) -> bool {
+        let path = self.path.join(as_path(rel_path));
+        cache::force_remove(&path);
+        fs::symlink_metadata(&path).is_err_and(|error| error.kind() == io::ErrorKind::NotFound)
     }
 }

@@ -34,6 +34,16 @@ impl AgentServer {
             AgentEffect::CacheOutputs { job } => {
                 self.executors.iter().for_each(|executors| executors.commands.cache_outputs_of(job));
             }
+            AgentEffect::SetResources(resources) => {
+                if let Some(executors) = &self.executors {
+                    executors.commands.workers.set_resources(resources);
+                }
+            }
+            AgentEffect::StopWorkers { job } => {
+                if let Some(executors) = &self.executors {
+                    executors.commands.workers.finish_job(job);
+                }
+            }
             // After a manager change, hold back an attempt's outcome and result until the new manager has adopted the
             // attempt. `ResendStream` then sends them.
             AgentEffect::Send(ToManager::Finished { attempt, .. }) if self.streams.is_held(attempt) => {}

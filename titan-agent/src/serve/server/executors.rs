@@ -59,6 +59,7 @@ impl Executors {
         self.slots = slots;
         fd_limit::raise_for_tasks(slots.into(), FDS_PER_ATTEMPT);
         self.slot_pools().iter().for_each(|pool| pool.set_max_threads(slots));
+        self.commands.workers.set_slots(slots);
     }
 
     /// Returns the slot pools for commands and for kernel tasks. The pool for service replicas is not limited by slots.

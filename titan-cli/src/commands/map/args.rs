@@ -260,6 +260,10 @@ pub(crate) struct ProcessOptions {
     /// Run once on every host, without values; prefix output with the host name
     #[arg(long, conflicts_with = "joblog")]
     pub(crate) each_host: bool,
+    /// Keep the command running for many tasks. It reads one line of tab-separated values per task from stdin, and
+    /// writes the task's exit code back to that descriptor, as in: echo $? >&0
+    #[arg(long)]
+    pub(crate) persistent: bool,
     /// Set an environment variable for tasks; NAME alone copies the local value
     #[arg(long, value_name = "NAME[=VALUE]")]
     pub(crate) env: Vec<OsString>,

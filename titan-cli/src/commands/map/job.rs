@@ -16,6 +16,7 @@ use titan_manager::ResourceRequest;
 use titan_spec::batch::VenvSource;
 use titan_spec::batch::builder::{JobError, JobErrorKind, JobOption};
 use titan_spec::batch::job::EnvVar;
+use titan_spec::batch::persistent::PersistentError;
 use titan_spec::batch::{
     Batch, FrontEnd, InputSpec, Job, JobBuilder, LimitTemplates, PathTemplate, RunSpec, StdinSpec, Workdir,
 };
@@ -39,7 +40,7 @@ pub(crate) fn build(
     chunk_stdin: Option<StdinSpec>,
 ) -> Result<Job, CliError> {
     let MapArgs { values, files, process, printing, .. } = args;
-    let should_append_values = values.max_args != Some(0) && !args.split.is_active();
+    let should_append_values = values.max_args != Some(0) && !args.split.is_active() && !process.persistent;
     let to_template = |text: &OsString| parse_template(text, parser);
     // `--trc PATTERN` is shorthand for `-i {} -o PATTERN`.
     let trc_input = (!files.trc.is_empty()).then(|| OsStr::from_bytes(parser.default_placeholder).to_owned());
@@ -62,6 +63,7 @@ pub(crate) fn build(
             None => RunSpec::Command(parse_command(command, parser, should_append_values)?),
         },
         interpreter: values.interpreter.clone(),
+        is_persistent: process.persistent,
         stdin: match &process.stdin {
             None => chunk_stdin.unwrap_or_default(),
             Some(stdin) if stdin == "-" => StdinSpec::Saved,
@@ -155,6 +157,13 @@ fn convert_job_error(JobError { option, kind }: &JobError, MapArgs { files, proc
         }
         JobErrorKind::NoScript => (format!("{flag}: {kind}"), "pass the command as a script: -s 'SCRIPT'"),
         JobErrorKind::Limit(error) => return Error { remedy: error.hint(), ..usage_error(flag, kind).into() }.into(),
+        JobErrorKind::Persistent(PersistentError::PlaceholderInCommand) => (
+            format!("{flag}: {kind}"),
+            "read the values from stdin, one line per task; to pass {} literally, add -I @@",
+        ),
+        JobErrorKind::Persistent(error) => {
+            return Error { remedy: error.hint(), ..usage_error(flag, kind).into() }.into();
+        }
         _ => return usage_error(flag, kind),
     };
     CliError::with_hint(exit::USAGE, message, hint)
@@ -244,7 +253,8 @@ pub(super) fn check_command(
 ) -> Result<(), CliError> {
     let has_values = has_inline_sources || !args.values.arg_files.is_empty() || is_stdin_redirected();
     let groups_values = args.values.is_packed() || args.values.max_args.is_some();
-    let runs_values_as_commands = has_values && !args.split.is_active() && !groups_values && !args.process.each_host;
+    let needs_command = args.split.is_active() || groups_values || args.process.each_host || args.process.persistent;
+    let runs_values_as_commands = has_values && !needs_command;
     match (command, &args.values.script) {
         ([], Some(_)) => Ok(()),
         ([], None) if runs_values_as_commands => Ok(()),

@@ -317,7 +317,10 @@ fn reads_any(entry: &JobEntry, paths: &BTreeSet<Vec<u8>>) -> bool {
         let inputs =
             job.inputs.iter().flat_map(|input| input.expand(&values, number, &job.project_dir).unwrap_or_default());
         let names_any = || {
-            let args = expand_command(&entry.job.run, entry.job.interpreter.as_ref(), &values, number);
+            let mut args = expand_command(&entry.job.run, entry.job.interpreter.as_ref(), &values, number);
+            if job.is_persistent {
+                args.extend(values.iter().map(|value| value[..].into()));
+            }
             let words = named_paths(&Vec::from_iter(args.into_iter().map(|arg| arg.text)));
             let inputs = words.iter().filter_map(|word| DeclaredInput::new(word, /* is_glob */ true).ok());
             // A dot is usually the shell's command.

@@ -1,0 +1,87 @@
+//! Keeps a persistent worker's directory at its path, and passes it from one attempt to the next.
+
+use std::sync::{Arc, PoisonError};
+
+use titan_fs::as_path;
+
+use super::{DirectoryUser, TaskDirectory, add_inputs, required_dirs};
+use crate::files::pool::total_bytes;
+use crate::files::start_marker::WorkerRecord;
+use crate::files::workspace::OpenPaths;
+use crate::process::attempt::CommandAttempt;
+use crate::process::tree::TaskProcessTree;
+use crate::scratch::start_marker_path;
+
+impl TaskDirectory {
+    /// Makes the files that a worker has written so far its own. It must be waiting for its first task.
+    pub(in crate::process) fn adopt_start_files(&mut self, worker: &TaskProcessTree) {
+        self.workspace.adopt_start_files(&self.find_open_paths(worker));
+    }
+
+    /// Scans the directory of a worker that has reported its task's status.
+    pub(in crate::process) fn scan_with_open_files(&mut self, worker: &TaskProcessTree) {
+        let (workspace, changes, _) = self.scan_changes();
+        self.open_paths =
+            if workspace.depends_on_open_files(changes) { self.find_open_paths(worker) } else { OpenPaths::default() };
+    }
+
+    fn find_open_paths(&self, worker: &TaskProcessTree) -> OpenPaths {
+        let files = worker.processes.open_files().unwrap_or_else(|error| {
+            self.warn(format!("files that a persistent worker holds open may be removed: {error}"));
+            Vec::new()
+        });
+        OpenPaths::new(&self.workspace, &files)
+    }
+
+    /// Like [`Self::release`], but leaves the directory to its worker. Returns false if that cannot run another task.
+    pub(in crate::process) fn finish_task(&mut self, should_retain_unsent: bool) -> bool {
+        let host = Arc::clone(&self.host);
+        let _shutdown_guard = host.shutdown_lock.read().unwrap_or_else(PoisonError::into_inner);
+        let changes = self.save_files(DirectoryUser::Running, should_retain_unsent);
+        let is_reverted = self.workspace.finish_task(&changes);
+        self.permit = None;
+        // Once such an input is restored, the worker would write to a deleted file.
+        let open_input = changes.invalidated_inputs.iter().find(|input| self.open_paths.is_writable(&input.path));
+        if let Some(input) = open_input {
+            self.warn(format!(
+                "a persistent worker is restarted, because a task has changed input {} and left it open",
+                as_path(&input.path).display()
+            ));
+        }
+        is_reverted && open_input.is_none()
+    }
+
+    /// Fills an idle worker's directory with the inputs of its next attempt. Returns false if that is not possible, in
+    /// which case the directory must be released without retaining its new files.
+    pub(in crate::process) fn prepare_next_task(&mut self, attempt: &CommandAttempt) -> bool {
+        let inputs = &attempt.inputs;
+        let has_same_shared_inputs =
+            self.shared_inputs.as_ref().map(Arc::as_ptr) == inputs.shared_inputs.as_ref().map(Arc::as_ptr);
+        let would_inherit_checkpoint =
+            attempt.command.checkpoint.as_ref().is_some_and(|config| self.workspace.is_worker_file(&config.path));
+        if !has_same_shared_inputs || would_inherit_checkpoint {
+            return false;
+        }
+        let previous_inputs = std::mem::replace(&mut self.task_inputs, Arc::clone(&inputs.task_inputs));
+        if !self.workspace.prepare_next_task(
+            &previous_inputs,
+            &inputs.task_inputs,
+            &required_dirs(attempt),
+            &self.open_paths,
+        ) {
+            return false;
+        }
+        self.open_paths = OpenPaths::default();
+        self.host.scratch.evictor.keep_headroom(total_bytes(&inputs.task_inputs));
+        let marker_path = start_marker_path(&self.scratch_dir, self.path());
+        let record = WorkerRecord { attempt_key: attempt.key(), unsent_paths: self.workspace.unsent_worker_paths() };
+        // A new directory is the way to recover from an error, or to report it.
+        if add_inputs(attempt, &mut self.workspace, &marker_path).is_err() || record.write(&marker_path).is_err() {
+            return false;
+        }
+        self.attempt_key = attempt.key();
+        self.reporter = attempt.reporter.clone();
+        self.permit = self.is_pooled.then(|| self.host.workspace_pool.acquire_without_waiting());
+        true
+    }
+}

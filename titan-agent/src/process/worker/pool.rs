@@ -1,0 +1,223 @@
+//! Holds the idle persistent workers, and stops them when their resources are needed or their job has finished.
+
+use std::collections::BTreeSet;
+use std::io::Read;
+use std::os::fd::AsFd;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use titan_platform::sync::lock;
+use titan_proto::command::{CommandJob, HostResources};
+use titan_proto::id::JobId;
+
+use super::{WorkerSession, WorkerSettings};
+use crate::poll::wait_readable;
+use crate::process::attempt::CommandAttempt;
+use crate::process::claims::{ClaimCounter, ResourceClaim};
+use crate::process::task_dir::TaskDirectory;
+use crate::process::task_process::TaskProcess;
+
+/// How long an idle worker may take to exit after its stdin was closed. A manager waits two seconds for its agent.
+const EXIT_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// A worker between two tasks.
+pub(in crate::process) struct IdleWorker {
+    pub(in crate::process) session: WorkerSession,
+    pub(in crate::process) process: TaskProcess,
+    pub(in crate::process) task_dir: Option<TaskDirectory>,
+}
+
+#[derive(Default)]
+pub(crate) struct WorkerPool {
+    state: Mutex<WorkerPoolState>,
+    /// Held while workers are stopped, so that no attempt starts with resources that are not free yet.
+    stop_lock: Mutex<()>,
+    claims: Arc<ClaimCounter>,
+    started_count: AtomicU64,
+}
+
+#[derive(Default)]
+struct WorkerPoolState {
+    /// Least recently used first.
+    idle: Vec<IdleWorker>,
+    finished_jobs: BTreeSet<JobId>,
+}
+
+impl WorkerPool {
+    pub(crate) fn set_slots(self: &Arc<Self>, slots: u32) {
+        self.claims.set_slots(slots);
+        self.stop_surplus_in_background();
+    }
+
+    pub(crate) fn set_resources(&self, resources: HostResources) {
+        self.claims.set_resources(resources);
+    }
+
+    /// Stops the workers of a job that has no tasks left.
+    pub(crate) fn finish_job(self: &Arc<Self>, job: JobId) {
+        lock(&self.state).finished_jobs.insert(job);
+        self.stop_surplus_in_background();
+    }
+
+    /// Lets a job have idle workers again, because the user has retried or added tasks.
+    pub(in crate::process) fn reopen_job(&self, job: JobId) {
+        lock(&self.state).finished_jobs.remove(&job);
+    }
+
+    /// Returns the 1-based number for a new worker.
+    pub(in crate::process) fn next_worker_number(&self) -> u64 {
+        self.started_count.fetch_add(1, Ordering::Relaxed) + 1
+    }
+
+    /// Claims the resources for a new process, and stops the idle workers that hold them.
+    pub(in crate::process) fn claim(&self, job: &CommandJob) -> ResourceClaim {
+        let claim = self.claims.claim(job);
+        self.stop_surplus();
+        claim
+    }
+
+    /// Takes the most recently used worker that can run an attempt, with the attempt's inputs in its directory.
+    pub(in crate::process) fn take(&self, settings: &WorkerSettings, attempt: &CommandAttempt) -> Option<IdleWorker> {
+        let mut worker = {
+            let idle = &mut lock(&self.state).idle;
+            let index = idle.iter().rposition(|worker| worker.session.settings == *settings)?;
+            idle.remove(index)
+        };
+        // The worker's state may be the reason why the task has failed.
+        let may_repeat_failure = attempt.attempt_number > 1 && worker.session.has_failed_task;
+        let has_extra_status = worker.session.channel.read_status().is_some();
+        if has_extra_status {
+            attempt
+                .warn("a persistent worker is restarted, because it wrote more than one status for a task".to_owned());
+        }
+        if may_repeat_failure || has_extra_status {
+            self.stop(worker);
+            return None;
+        }
+        let is_prepared = worker.task_dir.as_mut().is_none_or(|task_dir| task_dir.prepare_next_task(attempt));
+        if !is_prepared {
+            let _guard = lock(&self.stop_lock);
+            // The new files in the directory are incomplete inputs.
+            stop_workers(vec![worker], /* should_retain_files */ false);
+            return None;
+        }
+        Some(worker)
+    }
+
+    /// Keeps a worker for the job's next task.
+    pub(in crate::process) fn put(self: &Arc<Self>, worker: IdleWorker) {
+        let mut state = lock(&self.state);
+        // A duplicate attempt can outlast its job, and the user can lower the number of slots during a task.
+        let may_be_surplus = state.finished_jobs.contains(&worker.session.settings.job_id)
+            || worker.process.claim.scarce_resource_count() > 0;
+        state.idle.push(worker);
+        drop(state);
+        if may_be_surplus {
+            self.stop_surplus_in_background();
+        }
+    }
+
+    pub(in crate::process) fn stop(&self, worker: IdleWorker) {
+        let _guard = lock(&self.stop_lock);
+        stop_workers(vec![worker], /* should_retain_files */ true);
+    }
+
+    pub(crate) fn stop_all(&self) {
+        self.stop_selected(|state| std::mem::take(&mut state.idle));
+    }
+
+    /// Stops the least recently used worker that has GPUs, if there is one.
+    pub(in crate::process) fn free_gpus(&self) {
+        self.stop_first(|worker| worker.session.settings.job.required_gpu_thousandths() > 0);
+    }
+
+    /// Stops the least recently used worker that has a task directory. Returns false if there is none.
+    pub(in crate::process) fn free_directory(&self) -> bool {
+        self.stop_first(|worker| worker.task_dir.is_some())
+    }
+
+    fn stop_first(&self, is_selected: impl Fn(&IdleWorker) -> bool) -> bool {
+        self.stop_selected(|state| state.idle.extract_if(.., |worker| is_selected(worker)).take(1).collect())
+    }
+
+    /// Stops the workers of finished jobs, and then as few others as it takes to fit all claims into the host.
+    fn stop_surplus(&self) {
+        while self.stop_selected(WorkerPoolState::take_surplus) {}
+    }
+
+    fn stop_surplus_in_background(self: &Arc<Self>) {
+        if !lock(&self.state).idle.is_empty() {
+            let pool = Arc::clone(self);
+            // Without the thread, the workers are stopped when the next process starts.
+            let _ = thread::Builder::new().name("workers".to_owned()).spawn(move || pool.stop_surplus());
+        }
+    }
+
+    /// Stops the workers that `take_workers` removes from the pool. Returns false if there are none.
+    fn stop_selected(&self, take_workers: impl FnOnce(&mut WorkerPoolState) -> Vec<IdleWorker>) -> bool {
+        let _guard = lock(&self.stop_lock);
+        let workers = take_workers(&mut lock(&self.state));
+        let has_workers = !workers.is_empty();
+        stop_workers(workers, /* should_retain_files */ true);
+        has_workers
+    }
+}
+
+impl WorkerPoolState {
+    fn take_surplus(&mut self) -> Vec<IdleWorker> {
+        let is_finished = |worker: &mut IdleWorker| self.finished_jobs.contains(&worker.session.settings.job_id);
+        let finished_workers: Vec<IdleWorker> = self.idle.extract_if(.., is_finished).collect();
+        if !finished_workers.is_empty() {
+            return finished_workers;
+        }
+        // Among those that free the most kinds of scarce resources, take the least recently used.
+        let scarce_counts = self.idle.iter().map(|worker| worker.process.claim.scarce_resource_count());
+        match scarce_counts.enumerate().rev().max_by_key(|(_, count)| *count) {
+            Some((index, 1..)) => vec![self.idle.remove(index)],
+            _ => Vec::new(),
+        }
+    }
+}
+
+/// Closes the workers' stdin, kills those that do not exit in time, and releases their directories.
+fn stop_workers(workers: Vec<IdleWorker>, should_retain_files: bool) {
+    for worker in &workers {
+        worker.session.channel.close();
+    }
+    let deadline = Instant::now() + EXIT_TIMEOUT;
+    for IdleWorker { mut process, task_dir, .. } in workers {
+        while !wait_for_exit(&mut process, deadline) {
+            process.tree.kill();
+        }
+        process.tree.terminate_leftovers(deadline.saturating_duration_since(Instant::now()));
+        // No task is left to report the exit status for.
+        let _ = process.root.wait();
+        if let Some(task_dir) = task_dir {
+            task_dir.release(should_retain_files);
+        }
+    }
+}
+
+/// Discards a worker's output until it has exited. Returns false if it is still running after `deadline`.
+fn wait_for_exit(process: &mut TaskProcess, deadline: Instant) -> bool {
+    const MIN_WAIT: Duration = Duration::from_millis(10);
+    loop {
+        let [stdout, stderr] = process.root.pipes.each_ref().map(|pipe| pipe.as_ref().map(AsFd::as_fd));
+        let timeout = deadline.saturating_duration_since(Instant::now()).max(MIN_WAIT);
+        let [has_exited, is_readable @ ..] =
+            wait_readable([Some(process.root.exit_fd.as_fd()), stdout, stderr], timeout);
+        if has_exited || Instant::now() >= deadline {
+            return has_exited;
+        }
+        for (pipe, is_readable) in process.root.pipes.iter_mut().zip(is_readable) {
+            if is_readable
+                && let Some(file) = pipe
+                && !matches!(file.read(&mut [0; 4 << 10]), Ok(1..))
+            {
+                *pipe = None;
+            }
+        }
+    }
+}
