@@ -105,6 +105,8 @@ mod mistakes;
 #[cfg(target_os = "linux")]
 mod output;
 #[cfg(target_os = "linux")]
+mod persistent;
+#[cfg(target_os = "linux")]
 mod pipeline_oracle;
 #[cfg(target_os = "linux")]
 mod pipelines;

@@ -4,6 +4,7 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
@@ -42,6 +43,8 @@ pub const STDIN_CHUNK_PATH: &[u8] = b".titan-stdin-chunk";
 /// The link's target is the directory in which the manager stores past versions of input files. An agent on the
 /// manager's machine reads an input from there if the original file has been replaced.
 pub const VERSION_STORE_PATH: &[u8] = b".titan-version-store";
+/// How long an idle persistent worker may take to exit after its stdin was closed.
+pub const WORKER_EXIT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Identifies a project directory across batches, so that a host can update its previous copy instead of creating a new
 /// one.

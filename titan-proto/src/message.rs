@@ -83,7 +83,8 @@ pub enum ToAgent {
     /// Tells the agent when an attempt needs the resources of idle persistent workers, which the manager counts as
     /// free. Sent after the [`ToAgent::DefineJob`] of a job that has such workers. Since version 11.
     SetResources(HostResources),
-    /// Stops the persistent workers of a job that has finished. Since version 11.
+    /// Stops the persistent workers of a job that has finished. Answered by [`ToManager::WorkersStopped`]. Since version
+    /// 11.
     StopWorkers { job: JobId },
 }
 
@@ -305,6 +306,8 @@ pub enum ToManager {
     RequestBlob(BlobRequest),
     /// Sent about once per second during a large transfer, and once after it. Since version 10.
     Transfers(TransferReport),
+    /// Reply to [`ToAgent::StopWorkers`]. It follows any warnings about those workers. Since version 11.
+    WorkersStopped,
 }
 
 /// The progress of an agent's transfers.

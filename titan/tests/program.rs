@@ -27,13 +27,14 @@ fn main() {
         .expect_err("without `init`, agents would rerun this test recursively");
     assert!(error.to_string().contains("titan::init()"), "{error}");
     titan::init();
-    let tests: [(&str, TestFn); 20] = [
+    let tests: [(&str, TestFn); 21] = [
         ("results_include_output_exit_code_and_host", results_include_output_exit_code_and_host),
         ("failures_retries_and_timeouts_are_reported", failures_retries_and_timeouts_are_reported),
         ("declared_files_are_transferred", declared_files_are_transferred),
         ("sync_setup_checkpoint_and_gpu_options_apply", sync_setup_checkpoint_and_gpu_options_apply),
         ("warnings_report_problems_with_task_files", warnings_report_problems_with_task_files),
         ("task_accepts_multiple_values", task_accepts_multiple_values),
+        ("persistent_worker_runs_many_tasks", persistent_worker_runs_many_tasks),
         ("tasks_can_be_added_between_results", tasks_can_be_added_between_results),
         ("infinite_iterator_is_consumed_lazily", infinite_iterator_is_consumed_lazily),
         ("drop_kills_running_tasks", drop_kills_running_tasks),
@@ -188,6 +189,18 @@ fn task_accepts_multiple_values(dir: &Path) {
     let mut texts: Vec<String> = results_by_value(tasks).values().map(|result| result.text().into_owned()).collect();
     texts.sort();
     assert_eq!(texts, ["b-a", "d-c"]);
+}
+
+fn persistent_worker_runs_many_tasks(dir: &Path) {
+    let script = "n=0; while read -r a b; do n=$((n + a * b)); echo $n; echo 0 >&0; done";
+    let command = Command::new("sh").args(["-c", script]).persistent().batch_dir(dir);
+    let mut tasks = command.start(&Cluster::local()).unwrap();
+    for (values, total) in [(["2", "3"], "6"), (["4", "5"], "26")] {
+        tasks.add(values);
+        assert_eq!(tasks.next().unwrap().unwrap().text(), total);
+    }
+    let error = Command::new("echo").arg("{}").persistent().batch_dir(dir).start(&Cluster::local()).unwrap_err();
+    assert!(error.to_string().contains("cannot have placeholders"), "{error}");
 }
 
 fn tasks_can_be_added_between_results(dir: &Path) {

@@ -25,7 +25,8 @@ use super::spawn::CommandStartError;
 use super::start::{RunningCommand, start_command};
 use super::stop::is_stop_requested;
 use super::task_dir::TaskDirectory;
-use super::worker::pool::{IdleWorker, WorkerPool};
+use super::worker::idle::IdleWorker;
+use super::worker::pool::WorkerPool;
 use super::worker::{WorkerExit, WorkerSession};
 use crate::attempt_events::AttemptEvent;
 use crate::core::AttemptCompletion;
@@ -103,7 +104,13 @@ fn run_with_stop_pipe(
             Some(session) if is_worker_running => {
                 let is_dir_reusable =
                     task_dir.as_mut().is_none_or(|task_dir| task_dir.finish_task(should_retain_files));
-                let worker = IdleWorker { session, process: command.process, task_dir };
+                let worker = IdleWorker {
+                    session,
+                    process: command.process,
+                    task_dir,
+                    host: Arc::clone(&attempt.host),
+                    reporter: attempt.reporter.clone(),
+                };
                 if is_dir_reusable && worker.session.is_reusable() { workers.put(worker) } else { workers.stop(worker) }
             }
             _ => {

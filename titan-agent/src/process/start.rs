@@ -24,7 +24,8 @@ use super::stop::is_stop_requested;
 use super::task_dir::TaskDirectory;
 use super::task_process::TaskProcess;
 use super::tree::TaskProcessTree;
-use super::worker::pool::{IdleWorker, WorkerPool};
+use super::worker::idle::IdleWorker;
+use super::worker::pool::WorkerPool;
 use super::worker::{WorkerSession, WorkerSettings};
 use super::{command, setup, spawn};
 

@@ -53,6 +53,8 @@ pub(super) struct TaskDirectory {
     changes: Option<WorkspaceChanges>,
     /// What a persistent worker had open at the end of its task.
     open_paths: OpenPaths,
+    /// Whether adding an attempt's inputs to an idle worker's directory has failed.
+    has_incomplete_inputs: bool,
     /// Paths of the outputs that were sent to the manager.
     pub(super) sent_paths: BTreeSet<Vec<u8>>,
 }
@@ -141,6 +143,7 @@ impl TaskDirectory {
                         permit,
                         changes: None,
                         open_paths: OpenPaths::default(),
+                        has_incomplete_inputs: false,
                         sent_paths: BTreeSet::new(),
                     });
                 }
@@ -176,7 +179,11 @@ impl TaskDirectory {
 
     /// Removes the directory or returns it to the pool. If `should_retain_unsent` is set, the files that the task wrote
     /// but that were not sent to the manager are first moved to the host cache.
-    pub(super) fn release(mut self, should_retain_unsent: bool) {
+    pub(super) fn release(self, should_retain_unsent: bool) {
+        self.release_with(should_retain_unsent, Self::report_retained_files);
+    }
+
+    fn release_with(mut self, should_retain_unsent: bool, on_retained: impl FnOnce(&Self, RetainedFiles)) {
         let host = Arc::clone(&self.host);
         let task_dir_path = self.workspace.path.clone();
         // The parent directory belongs to this task alone, and is reused for another task if it is left empty.
@@ -188,7 +195,10 @@ impl TaskDirectory {
             return;
         }
         let _shutdown_guard = host.shutdown_lock.read().unwrap_or_else(PoisonError::into_inner);
-        let changes = self.save_files(DirectoryUser::Exited, should_retain_unsent);
+        let (changes, retained_files) = self.save_files(DirectoryUser::Exited, should_retain_unsent);
+        if let Some(retained_files) = retained_files {
+            on_retained(&self, retained_files);
+        }
         // Rename the directory, so that the cleanup after an agent crash does not mistake its contents for an
         // unfinished task's files.
         let is_renamed =
@@ -206,9 +216,13 @@ impl TaskDirectory {
         }
     }
 
-    /// Moves the files that the attempt wrote out of the directory, and reports those that are retained. Returns the
-    /// changes that remain to be reverted.
-    fn save_files(&mut self, user: DirectoryUser, should_retain_unsent: bool) -> WorkspaceChanges {
+    /// Moves the files that the attempt wrote out of the directory. Returns the changes that remain to be
+    /// reverted, and a summary of the files that are retained.
+    fn save_files(
+        &mut self,
+        user: DirectoryUser,
+        should_retain_unsent: bool,
+    ) -> (WorkspaceChanges, Option<RetainedFiles>) {
         let mut changes = self.changes.take().unwrap_or_else(|| self.workspace.scan());
         let sent_paths = std::mem::take(&mut self.sent_paths);
         let open_paths = (user == DirectoryUser::Running).then_some(&self.open_paths);
@@ -237,10 +251,11 @@ impl TaskDirectory {
             total_bytes: left.total_bytes + right.total_bytes,
             ..left
         };
-        if let Some(retained_files) = summaries.into_iter().flatten().reduce(merge) {
-            self.reporter.report(AttemptEvent::Notice(ToManager::FilesRetained(retained_files)), true);
-        }
-        changes
+        (changes, summaries.into_iter().flatten().reduce(merge))
+    }
+
+    fn report_retained_files(&self, retained_files: RetainedFiles) {
+        self.reporter.report(AttemptEvent::Notice(ToManager::FilesRetained(retained_files)), true);
     }
 
     /// Moves files from `source_dir` to the host cache. Returns a summary of them, or `None` if there are none.

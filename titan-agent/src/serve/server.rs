@@ -75,6 +75,8 @@ enum ServerEvent {
     Fetcher(Vec<FetchEvent>),
     /// The GPU monitor has reported the state of the host's GPUs.
     Gpus(GpuStatus),
+    /// The persistent workers of a finished job have exited.
+    WorkersStopped,
 }
 
 /// Serves a single session over stdin and stdout, until the session or the streams are closed.
@@ -304,6 +306,10 @@ impl AgentServer {
             ServerEvent::Gpus(status) => {
                 self.send(&ToManager::Gpus(status.clone()));
                 self.gpu_status = Some(status);
+                Ok(())
+            }
+            ServerEvent::WorkersStopped => {
+                self.send(&ToManager::WorkersStopped);
                 Ok(())
             }
             ServerEvent::Fetcher(events) => events.into_iter().try_for_each(|event| self.on_fetch_event(event)),

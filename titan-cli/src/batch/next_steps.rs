@@ -137,6 +137,7 @@ impl FinalReport<'_> {
                     "if the path is right, start it with its directory in the batch file, as in \"/data/{file/}\""
                         .to_owned()
                 }
+                TaskError::WorkerLine(_) => "encode such values, for example as JSON, and start a new batch".to_owned(),
                 _ => "correct the path, and start a new batch".to_owned(),
             });
         }

@@ -5,7 +5,8 @@
 use super::*;
 use crate::codec::{CodecError, MAX_MESSAGE_BYTES, decode, encode};
 use crate::command::{
-    AgentPlaceholder, AttemptLimits, CommandArg, CommandJob, CommandTask, ProcessExit, Secret, TaskWorkdir,
+    AgentPlaceholder, AttemptLimits, CommandArg, CommandJob, CommandTask, HostResources, ProcessExit, Secret,
+    TaskWorkdir,
 };
 use crate::files::{BlobId, ContentSource, FileEntry, FileEntryKind, FileSetId, OutputPattern};
 use crate::id::{AttemptId, Epoch, JobId, TaskId};
@@ -235,6 +236,7 @@ fn to_manager_encoding_is_stable() {
             ToManager::ReplicaOutput { task, text: vec![8], dropped_bytes: 9 },
             "0a00000003000000040000000100000000000000080900000000000000",
         ),
+        (ToManager::WorkersStopped, "15000000"),
         (ToManager::AlreadyStarted { attempt }, "030000000100000002000000"),
         (ToManager::Load { load_hundredths: 1, free_memory_bytes: 2 }, "04000000010000000200000000000000"),
         (

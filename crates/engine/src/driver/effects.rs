@@ -9,7 +9,7 @@ use titan_manager::journal::TimelineEvent;
 use titan_manager::{ManagerEffect, ManagerEvent, ManagerRecord, ManagerReport, TaskLifecycle, TaskOutcome, WorkerId};
 use titan_project::files::check::OutputCheck;
 use titan_project::reuse::{RerunReason, TaskSignature};
-use titan_proto::id::{AttemptId, JobId, TaskId};
+use titan_proto::id::{AttemptId, TaskId};
 use titan_proto::message::{AttemptOutcome, ResultSummary, TaskPayload, ToAgent, ToManager};
 use tokio::time::Instant;
 
@@ -249,22 +249,6 @@ impl BatchDriver<'_> {
         }
         for handle in self.workers.values_mut().filter(|handle| !handle.outbox.is_empty()) {
             let _ = handle.commands.send(std::mem::take(&mut handle.outbox));
-        }
-    }
-
-    /// Records that a job has an attempt, and may therefore have persistent workers.
-    fn track_persistent_job(&mut self, job: JobId) {
-        if self.job_tasks[job.0 as usize].is_persistent() {
-            self.persistent_jobs.insert(job);
-        }
-    }
-
-    /// Stops the persistent workers of the jobs that have finished, because no agent knows of a job's end.
-    pub(super) fn stop_persistent_workers(&mut self) {
-        for job in self.persistent_jobs.extract_if(.., |job| self.core.manager.is_job_finished(*job)) {
-            for handle in self.workers.values_mut() {
-                handle.outbox.push(WorkerCommand::Send(ToAgent::StopWorkers { job }));
-            }
         }
     }
 

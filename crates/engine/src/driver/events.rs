@@ -26,11 +26,13 @@ const MAX_CONSECUTIVE_STORE_FAILURES: u32 = 3;
 const MAX_DEFERRED_RESULTS: u32 = 1_000;
 
 impl BatchDriver<'_> {
-    /// Handles several host events with a single timestamp. Drops any events that remain when the run finishes.
+    /// Handles several host events with a single timestamp.
     pub(super) fn on_host_events(&mut self, events: &mut Vec<HostEvent>) {
         let now = self.core.clock.now();
         for event in events.drain(..) {
-            if !self.is_finished() {
+            if self.is_finished() {
+                self.on_late_host_event(event);
+            } else {
                 self.on_host_event(now, event);
             }
         }
@@ -105,6 +107,7 @@ impl BatchDriver<'_> {
                             memory_bytes: capacity.memory_bytes,
                             custom: capacity.resources.clone(),
                         },
+                        pending_stop_requests: 0,
                         is_disconnected: false,
                     },
                 );
@@ -130,28 +133,33 @@ impl BatchDriver<'_> {
                 self.handle_event_at(now, ManagerEvent::Heartbeat { worker });
                 for message in messages {
                     if self.is_finished() {
-                        return;
+                        self.on_late_message(worker, message);
+                        continue;
                     }
                     self.trace_message(worker, /* is_outgoing */ false, &message);
-                    match (message, self.workers.get(&worker)) {
+                    match (message, self.workers.get_mut(&worker)) {
+                        (ToManager::WorkersStopped, Some(handle)) => handle.confirm_stop_request(),
                         (ToManager::ReplicaOutput { task, text, dropped_bytes }, _) => {
                             if let Err(error) = self.service_logs.write(task, &text, dropped_bytes) {
                                 self.core.report.task_write_error.get_or_insert(error);
                             }
                         }
-                        (ToManager::LeftoverProcesses { task, program_names }, Some(&WorkerHandle { host, .. })) => {
+                        (
+                            ToManager::LeftoverProcesses { task, program_names },
+                            Some(&mut WorkerHandle { host, .. }),
+                        ) => {
                             self.warn(TimelineEvent::StrayProcesses {
                                 host,
                                 task,
                                 program_names: truncate_chars(&program_names, MAX_REASON_CHARS),
                             });
                         }
-                        (ToManager::FilesRetained(mut files), Some(&WorkerHandle { host, .. })) => {
+                        (ToManager::FilesRetained(mut files), Some(&mut WorkerHandle { host, .. })) => {
                             files.largest_path = truncate_chars(&files.largest_path, MAX_REASON_CHARS);
                             self.core.report.has_retained_files = true;
                             self.record_timeline_events(vec![TimelineEvent::FilesRetained { host, files }]);
                         }
-                        (ToManager::Warning { text }, Some(&WorkerHandle { host, .. })) => {
+                        (ToManager::Warning { text }, Some(&mut WorkerHandle { host, .. })) => {
                             self.warn(TimelineEvent::Warning { host, text: truncate_chars(&text, MAX_REASON_CHARS) });
                         }
                         (ToManager::Checkpoint { task, .. }, _) => self.notify(&Notification::CheckpointSaved { task }),

@@ -33,7 +33,11 @@ impl BatchDriver<'_> {
                 self.apply_effect(ManagerEffect::Record(ManagerRecord::AttemptDropped { attempt }));
             }
         }
+        self.stop_persistent_workers();
         self.flush_outboxes();
+        if self.stop_requested_at.is_none() && self.core.report.write_error.is_none() {
+            self.wait_for_persistent_workers(shutdown).await;
+        }
         // Release the hosts now, because the sinks may take much longer to finish.
         self.stop_tx.send_replace(true);
         let deadline = disconnect::deadline(Instant::now(), self.stop_requested_at);

@@ -15,6 +15,7 @@
 //! - [`connection`], [`ack_gate`], [`offered_files`], [`result_writer`], [`throttle`]: the connection to an agent.
 //! - [`allocations`]: Slurm nodes and Kubernetes pods. [`staging`]: prepares a task's input files.
 //! - [`output_locations`]: which hosts have the outputs that later tasks read.
+//! - `persistent`: stops the persistent workers of finished jobs.
 //! - [`observer`], [`notification`], [`reporting`], [`timeline`], [`run_report`]: information for front ends and
 //!   reports.
 
@@ -39,6 +40,7 @@ pub mod notification;
 mod observer;
 mod offered_files;
 pub(crate) mod output_locations;
+mod persistent;
 mod reporting;
 mod requests;
 mod result_writer;
@@ -161,6 +163,8 @@ struct WorkerHandle {
     is_own_build: bool,
     slots: u32,
     resources: HostResources,
+    /// Number of requests to stop persistent workers that the agent has not answered.
+    pending_stop_requests: u32,
     /// Whether the connection was lost and reconnecting has failed at least once.
     is_disconnected: bool,
 }

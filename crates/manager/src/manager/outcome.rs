@@ -53,6 +53,7 @@ impl Manager {
             | ToManager::RequestBlob(_)
             | ToManager::Transfers(_)
             | ToManager::Drained
+            | ToManager::WorkersStopped
             | ToManager::HeldAttempts { .. }
             | ToManager::LeftoverProcesses { .. }
             | ToManager::ReplicaOutput { .. }

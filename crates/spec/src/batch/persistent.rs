@@ -38,13 +38,9 @@ impl Diagnostic for PersistentError {
 /// Why a task's values cannot be written as a line.
 #[derive(Debug, thiserror::Error)]
 pub enum WorkerLineError {
-    #[error(
-        "a value contains a newline, but a persistent worker reads one line per task (encode such values, for example as JSON)"
-    )]
+    #[error("a value contains a newline, but a persistent worker reads one line per task")]
     Newline,
-    #[error(
-        "a value contains a tab, which separates the values for a persistent worker (encode such values, for example as JSON)"
-    )]
+    #[error("a value contains a tab, which separates the values for a persistent worker")]
     Tab,
     #[error("a value contains a NUL byte")]
     Nul,

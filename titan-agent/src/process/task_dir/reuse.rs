@@ -37,7 +37,10 @@ impl TaskDirectory {
     pub(in crate::process) fn finish_task(&mut self, should_retain_unsent: bool) -> bool {
         let host = Arc::clone(&self.host);
         let _shutdown_guard = host.shutdown_lock.read().unwrap_or_else(PoisonError::into_inner);
-        let changes = self.save_files(DirectoryUser::Running, should_retain_unsent);
+        let (changes, retained_files) = self.save_files(DirectoryUser::Running, should_retain_unsent);
+        if let Some(retained_files) = retained_files {
+            self.report_retained_files(retained_files);
+        }
         let is_reverted = self.workspace.finish_task(&changes);
         self.permit = None;
         // Once such an input is restored, the worker would write to a deleted file.
@@ -51,8 +54,18 @@ impl TaskDirectory {
         is_reverted && open_input.is_none()
     }
 
-    /// Fills an idle worker's directory with the inputs of its next attempt. Returns false if that is not possible, in
-    /// which case the directory must be released without retaining its new files.
+    /// Like [`Self::release`], for a worker that has exited after its last attempt's outcome was reported.
+    pub(in crate::process) fn release_idle(self) {
+        let should_retain_unsent = !self.has_incomplete_inputs;
+        self.release_with(should_retain_unsent, |task_dir, files| {
+            task_dir.warn(format!(
+                "a persistent worker wrote {} after its last task; the host keeps it for 'titan fetch'",
+                files.largest_path
+            ));
+        });
+    }
+
+    /// Fills an idle worker's directory with the inputs of its next attempt. Returns false if that is not possible.
     pub(in crate::process) fn prepare_next_task(&mut self, attempt: &CommandAttempt) -> bool {
         let inputs = &attempt.inputs;
         let has_same_shared_inputs =
@@ -77,6 +90,7 @@ impl TaskDirectory {
         let record = WorkerRecord { attempt_key: attempt.key(), unsent_paths: self.workspace.unsent_worker_paths() };
         // A new directory is the way to recover from an error, or to report it.
         if add_inputs(attempt, &mut self.workspace, &marker_path).is_err() || record.write(&marker_path).is_err() {
+            self.has_incomplete_inputs = true;
             return false;
         }
         self.attempt_key = attempt.key();

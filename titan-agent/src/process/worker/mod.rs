@@ -6,6 +6,7 @@
 //! Workers do not belong to slots, so that a few tasks at a time need only a few workers.
 
 mod channel;
+pub(super) mod idle;
 pub(super) mod pool;
 
 use std::collections::BTreeMap;

@@ -1,33 +1,22 @@
 //! Holds the idle persistent workers, and stops them when their resources are needed or their job has finished.
 
 use std::collections::BTreeSet;
-use std::io::Read;
-use std::os::fd::AsFd;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use titan_platform::sync::lock;
-use titan_proto::command::{CommandJob, HostResources};
+use titan_proto::command::{CommandJob, HostResources, WORKER_EXIT_TIMEOUT};
 use titan_proto::id::JobId;
 
-use super::{WorkerSession, WorkerSettings};
-use crate::poll::wait_readable;
+use super::WorkerSettings;
+use super::idle::{IdleWorker, stop_workers};
 use crate::process::attempt::CommandAttempt;
 use crate::process::claims::{ClaimCounter, ResourceClaim};
-use crate::process::task_dir::TaskDirectory;
-use crate::process::task_process::TaskProcess;
 
-/// How long an idle worker may take to exit after its stdin was closed. A manager waits two seconds for its agent.
-const EXIT_TIMEOUT: Duration = Duration::from_secs(1);
-
-/// A worker between two tasks.
-pub(in crate::process) struct IdleWorker {
-    pub(in crate::process) session: WorkerSession,
-    pub(in crate::process) process: TaskProcess,
-    pub(in crate::process) task_dir: Option<TaskDirectory>,
-}
+/// How long an idle worker may take to exit if the agent itself is exiting. Its manager waits two seconds for that.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[derive(Default)]
 pub(crate) struct WorkerPool {
@@ -48,17 +37,19 @@ struct WorkerPoolState {
 impl WorkerPool {
     pub(crate) fn set_slots(self: &Arc<Self>, slots: u32) {
         self.claims.set_slots(slots);
-        self.stop_surplus_in_background();
+        if !lock(&self.state).idle.is_empty() {
+            self.stop_surplus_in_background(|| ());
+        }
     }
 
     pub(crate) fn set_resources(&self, resources: HostResources) {
         self.claims.set_resources(resources);
     }
 
-    /// Stops the workers of a job that has no tasks left.
-    pub(crate) fn finish_job(self: &Arc<Self>, job: JobId) {
+    /// Stops the workers of a job that has no tasks left, and then calls `on_stopped` on another thread.
+    pub(crate) fn finish_job(self: &Arc<Self>, job: JobId, on_stopped: impl FnOnce() + Send + 'static) {
         lock(&self.state).finished_jobs.insert(job);
-        self.stop_surplus_in_background();
+        self.stop_surplus_in_background(on_stopped);
     }
 
     /// Lets a job have idle workers again, because the user has retried or added tasks.
@@ -98,9 +89,7 @@ impl WorkerPool {
         }
         let is_prepared = worker.task_dir.as_mut().is_none_or(|task_dir| task_dir.prepare_next_task(attempt));
         if !is_prepared {
-            let _guard = lock(&self.stop_lock);
-            // The new files in the directory are incomplete inputs.
-            stop_workers(vec![worker], /* should_retain_files */ false);
+            self.stop(worker);
             return None;
         }
         Some(worker)
@@ -115,17 +104,20 @@ impl WorkerPool {
         state.idle.push(worker);
         drop(state);
         if may_be_surplus {
-            self.stop_surplus_in_background();
+            self.stop_surplus_in_background(|| ());
         }
     }
 
+    /// Stops a worker that must not run another task.
     pub(in crate::process) fn stop(&self, worker: IdleWorker) {
-        let _guard = lock(&self.stop_lock);
-        stop_workers(vec![worker], /* should_retain_files */ true);
+        self.stop_selected(|_| vec![worker]);
     }
 
+    /// Stops all idle workers, because the agent exits.
     pub(crate) fn stop_all(&self) {
-        self.stop_selected(|state| std::mem::take(&mut state.idle));
+        let _guard = lock(&self.stop_lock);
+        let workers = std::mem::take(&mut lock(&self.state).idle);
+        stop_workers(workers, SHUTDOWN_TIMEOUT);
     }
 
     /// Stops the least recently used worker that has GPUs, if there is one.
@@ -147,12 +139,13 @@ impl WorkerPool {
         while self.stop_selected(WorkerPoolState::take_surplus) {}
     }
 
-    fn stop_surplus_in_background(self: &Arc<Self>) {
-        if !lock(&self.state).idle.is_empty() {
-            let pool = Arc::clone(self);
-            // Without the thread, the workers are stopped when the next process starts.
-            let _ = thread::Builder::new().name("workers".to_owned()).spawn(move || pool.stop_surplus());
-        }
+    fn stop_surplus_in_background(self: &Arc<Self>, on_stopped: impl FnOnce() + Send + 'static) {
+        let pool = Arc::clone(self);
+        // Without the thread, the workers are stopped when the next process starts or the agent exits.
+        let _ = thread::Builder::new().name("workers".to_owned()).spawn(move || {
+            pool.stop_surplus();
+            on_stopped();
+        });
     }
 
     /// Stops the workers that `take_workers` removes from the pool. Returns false if there are none.
@@ -160,7 +153,7 @@ impl WorkerPool {
         let _guard = lock(&self.stop_lock);
         let workers = take_workers(&mut lock(&self.state));
         let has_workers = !workers.is_empty();
-        stop_workers(workers, /* should_retain_files */ true);
+        stop_workers(workers, WORKER_EXIT_TIMEOUT);
         has_workers
     }
 }
@@ -177,47 +170,6 @@ impl WorkerPoolState {
         match scarce_counts.enumerate().rev().max_by_key(|(_, count)| *count) {
             Some((index, 1..)) => vec![self.idle.remove(index)],
             _ => Vec::new(),
-        }
-    }
-}
-
-/// Closes the workers' stdin, kills those that do not exit in time, and releases their directories.
-fn stop_workers(workers: Vec<IdleWorker>, should_retain_files: bool) {
-    for worker in &workers {
-        worker.session.channel.close();
-    }
-    let deadline = Instant::now() + EXIT_TIMEOUT;
-    for IdleWorker { mut process, task_dir, .. } in workers {
-        while !wait_for_exit(&mut process, deadline) {
-            process.tree.kill();
-        }
-        process.tree.terminate_leftovers(deadline.saturating_duration_since(Instant::now()));
-        // No task is left to report the exit status for.
-        let _ = process.root.wait();
-        if let Some(task_dir) = task_dir {
-            task_dir.release(should_retain_files);
-        }
-    }
-}
-
-/// Discards a worker's output until it has exited. Returns false if it is still running after `deadline`.
-fn wait_for_exit(process: &mut TaskProcess, deadline: Instant) -> bool {
-    const MIN_WAIT: Duration = Duration::from_millis(10);
-    loop {
-        let [stdout, stderr] = process.root.pipes.each_ref().map(|pipe| pipe.as_ref().map(AsFd::as_fd));
-        let timeout = deadline.saturating_duration_since(Instant::now()).max(MIN_WAIT);
-        let [has_exited, is_readable @ ..] =
-            wait_readable([Some(process.root.exit_fd.as_fd()), stdout, stderr], timeout);
-        if has_exited || Instant::now() >= deadline {
-            return has_exited;
-        }
-        for (pipe, is_readable) in process.root.pipes.iter_mut().zip(is_readable) {
-            if is_readable
-                && let Some(file) = pipe
-                && !matches!(file.read(&mut [0; 4 << 10]), Ok(1..))
-            {
-                *pipe = None;
-            }
         }
     }
 }

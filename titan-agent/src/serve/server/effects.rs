@@ -41,7 +41,10 @@ impl AgentServer {
             }
             AgentEffect::StopWorkers { job } => {
                 if let Some(executors) = &self.executors {
-                    executors.commands.workers.finish_job(job);
+                    let sender = self.event_sender.clone();
+                    executors.commands.workers.finish_job(job, move || {
+                        sender.send(ServerEvent::WorkersStopped);
+                    });
                 }
             }
             // After a manager change, hold back an attempt's outcome and result until the new manager has adopted the
