@@ -35,6 +35,7 @@ page_tests! {
     laptop: "docs/guides/laptop.md" at slow_link,
     map: "docs/guides/map.md" at ssh_hosts,
     monitoring: "docs/guides/monitoring.md" at ssh_hosts,
+    persistent: "docs/guides/persistent.md" at ssh_hosts,
     pipelines: "docs/guides/pipelines.md" at ssh_hosts,
     projects: "docs/guides/projects.md" at ssh_hosts,
     python: "docs/guides/python.md" at ssh_hosts,

@@ -2,6 +2,8 @@
 
 use super::{NO_FAULTS, run_map, run_titan, start_cluster};
 use titan_tests::test_cluster::{CLEANUP_TIMEOUT, ClusterFileBuilder};
+use titan_tests::test_env::{TestProcess, WAIT_TIMEOUT};
+use titan_tests::testbed::wait_until;
 
 const HOSTS: [&str; 3] = ["alpha", "beta", "gamma"];
 
@@ -73,4 +75,25 @@ fn each_host_option_runs_everywhere_and_reports_down_host() {
     let output = run_map(&cluster, &HOSTS, &args).assert_exit_code(1);
     let stdout = output.assert_stderr_contains("beta").stdout_text();
     assert!(stdout.contains("alpha\talpha") && stdout.contains("gamma\tgamma"), "{stdout}");
+}
+
+#[test]
+fn tasks_of_a_persistent_worker_move_to_another_host_after_a_power_loss() {
+    let Some(cluster) = start_cluster(2) else { return };
+    let cluster_path = cluster.write_cluster_file(
+        &ClusterFileBuilder::with_hosts(&HOSTS[..2], NO_FAULTS).short_lease().scheduler_setting("min_workers = 2"),
+    );
+    let script = "while read -r v; do
+        test $TITAN_HOST = beta || sleep 600; echo $v $TITAN_WORKER; echo 0 >&0; done";
+    let values: Vec<String> = (1..=20).map(|value| value.to_string()).collect();
+    let mut command = cluster.titan_command(["map", "--persistent", "-k", "-j1", "-s", script, "--cluster"]);
+    let titan = TestProcess::spawn(command.arg(cluster_path).arg(":::").args(&values));
+    let alpha = cluster.testbed.host("alpha");
+    wait_until(WAIT_TIMEOUT, "a task runs on alpha", || {
+        alpha.processes().iter().any(|process| process.command_line() == "sleep 600")
+    });
+    alpha.power_off();
+    let expected: Vec<String> = values.iter().map(|value| format!("{value} 1\n")).collect();
+    assert_eq!(titan.wait().assert_exit_code(0).stdout_text(), expected.concat());
+    cluster.assert_no_leftovers(CLEANUP_TIMEOUT);
 }
