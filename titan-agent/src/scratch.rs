@@ -286,16 +286,19 @@ fn named_entries(directory: &Path) -> impl Iterator<Item = (String, PathBuf)> {
         .map(|path| (path.file_name().unwrap_or_default().to_string_lossy().into_owned(), path))
 }
 
-/// Moves the files that a task wrote to `..` into `outside-KEY/outside/` under `scratch_dir`.
+/// Lists the entries that a task wrote to `..`.
+pub(crate) fn outside_files(task_directory: &Path) -> Vec<PathBuf> {
+    cache::dir_entries(titan_fs::parent_dir(task_directory)).filter(|path| path != task_directory).collect()
+}
+
+/// Moves [`outside_files`] into `outside-KEY/outside/` under `scratch_dir`.
 ///
 /// Returns the path of `outside-KEY`, or `None` if there are no such files.
 pub(crate) fn collect_outside_files(
     scratch_dir: &Path,
-    task_directory: &Path,
+    files: Vec<PathBuf>,
     attempt_key: AttemptKey,
 ) -> Option<PathBuf> {
-    let files: Vec<PathBuf> =
-        cache::dir_entries(task_directory.parent()?).filter(|path| path != task_directory).collect();
     let collected_dir = (!files.is_empty()).then(|| scratch_dir.join(format!("{OUTSIDE_PREFIX}{attempt_key}")))?;
     let outside_dir = collected_dir.join("outside");
     fs::create_dir_all(&outside_dir).ok()?;
@@ -325,7 +328,7 @@ fn retain_unfinished(scratch_dir: &Path, private_parents: &[PathBuf], evictor: &
     let store = RetainedFileStore::new(batch_key, Arc::clone(evictor));
     let task_dirs: Vec<_> = private_parents.iter().flat_map(|parent| attempt_dirs(parent)).collect();
     for (attempt_key, directory) in &task_dirs {
-        collect_outside_files(scratch_dir, directory, *attempt_key);
+        collect_outside_files(scratch_dir, outside_files(directory), *attempt_key);
     }
     for (attempt_key, directory) in task_dirs.into_iter().chain(attempt_dirs(scratch_dir)) {
         let marker_path = start_marker_path(scratch_dir, &directory);

@@ -138,11 +138,10 @@ pub struct AttemptOptions {
     pub worker_line: Option<CommandArg>,
 }
 
-/// The resources that the manager divides among a host's attempts, apart from slots and GPUs.
+/// The resources of a host that an idle persistent worker can hold, apart from GPUs.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[expect(missing_docs, reason = "self-explanatory fields are not documented")]
 pub struct HostResources {
-    pub cores: u32,
     pub memory_bytes: u64,
     /// The quantities of the custom resources, by name.
     pub custom: BTreeMap<String, u32>,

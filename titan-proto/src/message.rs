@@ -80,8 +80,8 @@ pub enum ToAgent {
     FileList { set: FileSetId, list: FileListBlob },
     /// Keeps queued attempts out of some slots. `None` and [`ToAgent::Configure`] remove the limit. Since version 11.
     LimitSlots(Option<SlotLimit>),
-    /// Tells the agent when an attempt needs the resources of idle persistent workers, which the manager counts as
-    /// free. Sent after the [`ToAgent::DefineJob`] of a job that has such workers. Since version 11.
+    /// Sets the capacity from which the agent determines whether an attempt needs the resources of idle persistent
+    /// workers, which the manager counts as free. Sent after the [`ToAgent::DefineJob`] of a job that has such workers. Since version 11.
     SetResources(HostResources),
     /// Stops the persistent workers of a job that has finished. Answered by [`ToManager::WorkersStopped`]. Since version
     /// 11.

@@ -79,8 +79,18 @@ pub struct SpareProcesses {
 pub struct OpenFile {
     /// The absolute path, without symlinks.
     pub path: std::path::PathBuf,
-    /// Whether it is open for writing.
-    pub is_writable: bool,
+    /// What the process may do with it.
+    pub access: FileAccess,
+}
+
+/// The access mode of an open file. If several descriptors refer to one file, the greatest of their modes applies.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+#[expect(missing_docs, reason = "the names are self-explanatory")]
+pub enum FileAccess {
+    #[default]
+    Read,
+    Write,
+    ReadWrite,
 }
 
 /// The resources that running processes have used so far.

@@ -68,12 +68,17 @@ fn unchanged_input_is_not_copied_again_and_changed_one_is_restored() {
 #[test]
 fn file_of_an_earlier_task_is_not_a_later_tasks_output() {
     // The first task writes the second one's output. It succeeds or fails, and closes the file or leaves it open.
-    for first_task in ["echo x > b.out", "echo x > b.out; false", "exec 3> b.out", "exec 3> b.out; false"] {
+    for (first_task, message) in [
+        ("echo x > b.out", "did not create output b.out"),
+        ("echo x > b.out; false", "did not create output b.out"),
+        ("exec 3> b.out", "output b.out belongs to the persistent worker"),
+        ("exec 3> b.out; false", "output b.out belongs to the persistent worker"),
+    ] {
         on_local_and_remote_host(|env, hosts| {
             let script = worker("", &format!("if test $v = a; then touch a.out; {first_task}; fi"));
             map(env, &format!("{hosts} -o {{}}.out"), &script, "::: a b")
                 .assert_exit_code(1)
-                .assert_stderr_contains("did not create output b.out");
+                .assert_stderr_contains(message);
             assert!(!env.path("b.out").exists());
         });
     }
@@ -98,6 +103,7 @@ fn files_from_the_start_stay_in_place_and_are_kept_on_the_host() {
             let task = "echo $v >&3; cat cache/index; ls tmp; touch out/$v tmp/$v && rm tmp/$v";
             let output = map(env, &format!("{hosts} {options}"), &worker(start, task), "::: a b c").assert_exit_code(0);
             assert_eq!(words(output.assert_stderr_contains("kept 3 files")), "index index index");
+            output.assert_stderr_count(usize::from(options != "-o out/{}"), "is neither downloaded nor passed on");
             assert_eq!(list_files(env), "c.toml out/a out/b out/c", "{options}");
             assert_eq!(fetch(env, 1, "log"), "a\nb\nc\n");
         });
@@ -105,7 +111,7 @@ fn files_from_the_start_stay_in_place_and_are_kept_on_the_host() {
 }
 
 #[test]
-fn project_file_that_the_worker_opens_for_writing_at_its_start_stays_in_place() {
+fn project_file_that_the_worker_opens_only_for_writing_at_its_start_stays_in_place() {
     for options in ["--sync", "-i logs/log"] {
         on_local_and_remote_host(|env, hosts| {
             env.write("logs/log", "old\n");
@@ -135,7 +141,7 @@ fn output_that_is_still_open_is_downloaded_once_with_a_warning() {
     on_local_and_remote_host(|env, hosts| {
         let script = worker("", "exec 3> $v.out; yes $v | head -n 5000 >&3");
         let output = map(env, &format!("{hosts} --sync"), &script, "::: a b c").assert_exit_code(0);
-        output.assert_stderr_contains("an output was still open").assert_stderr_excludes("kept");
+        output.assert_stderr_contains("output a.out was still open").assert_stderr_excludes("kept");
         assert_eq!(
             ["a.out", "b.out", "c.out"].map(|name| env.read_text(name)),
             ["a\n", "b\n", "c\n"].map(|line| line.repeat(5_000))
@@ -175,7 +181,7 @@ fn file_written_after_the_last_task_is_kept() {
         let script = format!("{}; echo total > summary", worker("", "true"));
         map(env, &format!("{hosts} --sync"), &script, "::: a b")
             .assert_exit_code(0)
-            .assert_stderr_contains("wrote summary after its last task");
+            .assert_stderr_contains("has left summary at its exit");
         assert_eq!(fetch(env, 2, "summary"), "total\n");
     });
 }
@@ -206,4 +212,38 @@ fn crash_of_the_agent_keeps_the_files_under_the_running_task() {
     }
     env.wait_for_cleanup();
     assert_eq!([fetch(&env, 2, "b.out"), fetch(&env, 2, "log")], ["", "a\n"]);
+}
+
+#[test]
+fn change_to_a_database_that_the_worker_holds_open_is_the_tasks_output() {
+    let program = "import os, sqlite3, sys
+database = sqlite3.connect('r.db', isolation_level=None)
+database.execute('select * from r').fetchall()
+for line in sys.stdin:
+    database.execute(line)
+    os.write(0, b'0\\n')";
+    for journal_mode in ["delete", "wal"] {
+        on_local_and_remote_host(|env, hosts| {
+            env.write("worker.py", program);
+            let query = |sql: &str| {
+                let code = format!("import sqlite3; print(sqlite3.connect('r.db').execute('{sql}').fetchall())");
+                env.run_sh(&format!("python3 -c \"{code}\"")).assert_exit_code(0).stdout_text()
+            };
+            query("create table r (n)");
+            query(&format!("pragma journal_mode = {journal_mode}"));
+            let values = "::: 'select 1' 'insert into r values (7)' 'select 2'";
+            map(env, &format!("{hosts} --sync"), "python3 worker.py", values).assert_exit_code(0);
+            assert_eq!(query("select * from r"), "[(7,)]\n", "{journal_mode}");
+        });
+    }
+}
+
+#[test]
+fn only_the_workers_own_files_stay_in_the_parent_directory() {
+    on_local_and_remote_host(|env, hosts| {
+        let task = "echo $(ls .. | grep -v ^task-); echo $v >> ../notes; exec 3>> ../log";
+        let output = map(env, &format!("{hosts} --workdir ..."), &worker("touch ../cache", task), "::: a b");
+        assert_eq!(output.assert_exit_code(0).stdout_text(), "cache\ncache log\n");
+        assert_eq!([1, 2].map(|task| fetch(env, task, "outside/notes")), ["a\n", "b\n"]);
+    });
 }

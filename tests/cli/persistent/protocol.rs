@@ -207,3 +207,18 @@ fn tasks_share_a_worker_only_if_their_variables_are_equal() {
     let log = env.read_text("log");
     assert_eq!(log.lines().collect::<BTreeSet<_>>(), ["x 1 x 1", "x 2 x 1", "y 1 y 2", "y 2 y 2"].into());
 }
+
+#[test]
+fn suggested_command_reproduces_a_failure() {
+    let env = TestEnv::new();
+    let output = map(&env, "", &worker("", r#"echo "$v"; (exit 3)"#), "::: 'a b' ::: -c").assert_exit_code(1);
+    let command = output.stderr.lines().find_map(|line| line.split_once("reproduce with: ")).unwrap().1;
+    let output = env.run_hint(command).assert_exit_code(1);
+    assert_eq!(output.assert_stderr_contains("exit 3").stdout_text(), "a b\t-c\n");
+}
+
+#[test]
+fn failure_after_the_last_task_gets_a_warning() {
+    let script = format!("{}; exit 3", worker("", "true"));
+    map(&TestEnv::new(), "", &script, "::: a").assert_exit_code(0).assert_stderr_contains("failed after its last task");
+}

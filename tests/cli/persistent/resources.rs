@@ -1,7 +1,7 @@
 //! What an idle worker holds, and when it has to give that up.
 
 use titan_tests::project_fixtures::NVIDIA_SMI;
-use titan_tests::test_env::TestEnv;
+use titan_tests::test_env::{ProcessOutput, TestEnv};
 
 use super::{map, map_command, words, worker};
 
@@ -41,9 +41,47 @@ fn survives_other_job(host_settings: &str, worker_request: &str, other_request: 
 }
 
 #[test]
-fn idle_worker_exits_only_if_another_job_needs_its_slot() {
-    assert!(!survives_other_job("slots = 1", "", ""));
-    assert!(survives_other_job("slots = 2", "", ""));
+fn idle_worker_lends_its_slot_and_its_cores() {
+    assert!(survives_other_job("slots = 1", "", ""));
+    let all_cores = format!("cpus = {}", std::thread::available_parallelism().unwrap());
+    assert!(survives_other_job("slots = 1", &all_cores, &all_cores));
+}
+
+/// Runs a pipeline in which a worker and an ordinary job take turns. Returns the output and the number of workers.
+fn run_alternating_jobs(host_settings: &str, request: &str) -> (ProcessOutput, usize) {
+    let env = env_with_host_settings(host_settings);
+    let script = worker(&format!("echo >> {}", env.path("starts").display()), "true");
+    let rows = "array = { n = { range = [1, 12] } }";
+    env.write(
+        "b.toml",
+        format!(
+            "[[job]]\nname = 'a'\npersistent = true\nshell = '''{script}'''\n{rows}\n{request}
+             [[job]]\nname = 'b'\nshell = 'true {{n}}'\n{rows}\nafter = [{{ job = 'a', each = true }}]\n{request}"
+        ),
+    );
+    let output = env.run_titan("batch --cluster c.toml b.toml").assert_exit_code(0);
+    (output, env.read_text("starts").len())
+}
+
+#[test]
+fn steps_of_a_pipeline_do_not_restart_each_others_workers() {
+    let (output, worker_count) = run_alternating_jobs("slots = 1", "");
+    output.assert_stderr_excludes("keep restarting");
+    assert_eq!(worker_count, 1);
+}
+
+#[test]
+fn repeated_restarts_for_a_shared_resource_get_a_warning() {
+    let (output, _) = run_alternating_jobs("resources = { license = 1 }", "resources = { license = 1 }");
+    output.assert_stderr_count(1, "the persistent workers of job 'a' keep restarting");
+}
+
+#[test]
+fn job_never_has_more_workers_than_slots() {
+    let env = TestEnv::new();
+    let script = worker("touch alive-$$; trap 'rm alive-$$' EXIT", "ls alive-* | wc -l");
+    let output = map(&env, "-j1 --memory {}", &script, "::: 100M 200M 300M").assert_exit_code(0);
+    assert_eq!(words(&output), "1 1 1");
 }
 
 #[test]
@@ -51,13 +89,6 @@ fn idle_worker_exits_only_if_another_job_needs_its_memory() {
     let host = "slots = 2\nmemory = '1G'";
     assert!(!survives_other_job(host, "memory = '600M'", "memory = '600M'"));
     assert!(survives_other_job(host, "memory = '600M'", "memory = '300M'"));
-}
-
-#[test]
-fn idle_worker_exits_only_if_another_job_needs_its_cores() {
-    let all_cores = format!("cpus = {}", std::thread::available_parallelism().unwrap().get().max(2));
-    assert!(!survives_other_job("slots = 2", &all_cores, "cpus = 1"));
-    assert!(survives_other_job("slots = 2", "cpus = 1", "cpus = 1"));
 }
 
 #[test]

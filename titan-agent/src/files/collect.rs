@@ -16,6 +16,10 @@ use super::materialize::is_within;
 pub(crate) enum OutputError {
     #[error("the task did not create output {pattern}")]
     Missing { pattern: PathBuf },
+    #[error(
+        "output {pattern} belongs to the persistent worker, which wrote it before this task; write it after reading the task's line"
+    )]
+    OfWorker { pattern: PathBuf },
     #[error("output {directory}: the directory is a symlink that points outside the task directory")]
     EscapingDirectory { directory: PathBuf },
     #[error("skipped output {path}: {source}")]
@@ -68,12 +72,18 @@ pub(crate) fn find_outputs(
         let has_task_files = !matches.iter().all(|rel_path| is_worker_file(rel_path));
         let is_dir =
             |rel_path: &[u8]| task_dir.join(as_path(rel_path)).symlink_metadata().is_ok_and(|entry| entry.is_dir());
+        let has_only_worker_files = !has_task_files && matches.iter().any(|rel_path| !is_dir(rel_path));
         matches.retain(|rel_path| !is_worker_file(rel_path) || (has_task_files && is_dir(rel_path)));
         let OutputPaths { paths, skipped } = OutputPaths::partition(task_dir, matches);
         let is_omitted = skipped.is_empty() && optional.contains(&index);
         if paths.is_empty() && !is_omitted {
-            let missing_error = || OutputError::Missing { pattern: as_path(&display_name(output)).to_owned() };
-            return Err(skipped.into_iter().next().unwrap_or_else(missing_error));
+            let pattern = as_path(&display_name(output)).to_owned();
+            let missing_error = if has_only_worker_files {
+                OutputError::OfWorker { pattern }
+            } else {
+                OutputError::Missing { pattern }
+            };
+            return Err(skipped.into_iter().next().unwrap_or(missing_error));
         }
         all_outputs.paths.extend(paths);
         all_outputs.skipped.extend(skipped);

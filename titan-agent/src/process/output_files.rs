@@ -63,9 +63,7 @@ pub(super) fn send(
         .map_err(SendOutputsError::Failed)?
     };
     skip_warnings.into_iter().for_each(|warning| attempt.warn(warning.to_string()));
-    if output_paths.iter().any(|relative_path| open_paths.is_writable(relative_path)) {
-        attempt.warn("a persistent worker has reported a task's status while an output was still open; what it writes to that file later is not downloaded".to_owned());
-    }
+    let open_output = output_paths.iter().find(|relative_path| open_paths.is_writable(relative_path)).cloned();
     // The manager adds a reserved input path to request build caches, such as `target/`, for use by dependent tasks.
     let mut sendable_caches = match attempt.inputs.task_inputs.iter().any(|input| input.path == CACHE_REQUEST_PATH) {
         true => {
@@ -100,6 +98,8 @@ pub(super) fn send(
         true => changes.cache_roots.root_of(relative_path).is_none() && !outside::is_mirrored(relative_path),
         false => !is_in_git_dir(relative_path) && outputs.iter().any(|output| output.covers(relative_path)),
     };
+    let withheld_output =
+        workspace.withheld_paths(changes).find(|relative_path| is_output(relative_path)).map(<[u8]>::to_vec);
     // Disposable files are caches that are cheap to rebuild, such as `__pycache__`.
     let declares_disposable_output = outputs.iter().any(|output| is_disposable(&output.text));
     let mut pack_outputs = || -> io::Result<()> {
@@ -168,6 +168,7 @@ pub(super) fn send(
         }
     }
     task_dir.sent_paths = sent_paths;
+    task_dir.warn_about_outputs(open_output.as_deref(), withheld_output.as_deref());
     Ok(())
 }
 

@@ -16,6 +16,7 @@ use titan_proto::message::AttemptOutcome;
 
 use super::environment::{TaskEnvironment, to_env_name};
 use super::oom::OomDetector;
+use super::tree::TaskProcessTree;
 use crate::gpu::{GpuAllocator, GpuAssignment, GpuRequest};
 use crate::scratch::ScratchDirs;
 
@@ -120,6 +121,16 @@ impl ResourceGrant {
     /// Pins the current thread, and the processes that it spawns, to the reserved cores.
     pub(super) fn pin_current_thread(&self) {
         self.cores.pin_current_thread();
+    }
+
+    /// Lets other tasks use the cores while a persistent worker is idle.
+    pub(super) fn release_cores(&mut self) {
+        self.cores.release();
+    }
+
+    /// Reserves cores for a persistent worker's next task. Moves its processes if it does not get the same ones.
+    pub(super) fn reserve_cores_again(&mut self, worker: &TaskProcessTree) {
+        self.cores.renew(self.requested_core_count as usize, &worker.processes);
     }
 }
 

@@ -102,6 +102,7 @@ fn run_with_stop_pipe(
             task_dir.as_mut().is_some_and(|task_dir| settle_files(attempt, task_dir, &completion));
         match command.worker.take() {
             Some(session) if is_worker_running => {
+                command.process.resources.release_cores();
                 let is_dir_reusable =
                     task_dir.as_mut().is_none_or(|task_dir| task_dir.finish_task(should_retain_files));
                 let worker = IdleWorker {

@@ -89,7 +89,7 @@ pub(super) fn start_command(
     }
     let worker = settings.map(WorkerSession::new).transpose().map_err(CommandStartError::ResourceShortage)?;
     if worker.is_some() {
-        environment.set_worker_vars(workers.next_worker_number());
+        environment.set_worker_vars(workers.register_start(attempt));
     }
     let preparation = TaskPreparation::new(attempt, working_dir.as_deref())?;
     let (process, stdin_writer) = spawn_process(attempt, &environment, working_dir, worker.as_ref(), claim, resources)?;
@@ -119,7 +119,7 @@ fn acquire_resources(
     if has_worker {
         return Ok(None);
     }
-    let claim = workers.claim(&attempt.job.spec);
+    let claim = workers.claim(attempt);
     let on_busy_gpus = || {
         has_worker = take_idle_worker().is_break();
         if has_worker || is_stop_requested(stop_pipe) {
@@ -147,6 +147,7 @@ fn reuse_worker(
     };
     match prepare() {
         Ok(preparation) => {
+            worker.process.resources.reserve_cores_again(&worker.process.tree);
             *task_dir = worker.task_dir.take();
             Ok(preparation.start(worker.process, Some(worker.session), task_dir.is_some()))
         }
@@ -232,7 +233,7 @@ fn spawn_process(
     }?;
     let cgroup = if root.is_in_cgroup { cgroup } else { None };
     let tree = TaskProcessTree::new(root.pid, environment.process_markers(), cgroup);
-    let process = TaskProcess { root, tree, memory: MemoryWatch::default(), working_dir, _resources: resources, claim };
+    let process = TaskProcess { root, tree, memory: MemoryWatch::default(), working_dir, resources, claim };
     Ok((process, stdin_writer))
 }
 

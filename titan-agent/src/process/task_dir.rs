@@ -53,6 +53,9 @@ pub(super) struct TaskDirectory {
     changes: Option<WorkspaceChanges>,
     /// What a persistent worker had open at the end of its task.
     open_paths: OpenPaths,
+    /// What a persistent worker wrote to `..` at its start.
+    start_parent_entries: Vec<PathBuf>,
+    has_warned_of_open_output: bool,
     /// Whether adding an attempt's inputs to an idle worker's directory has failed.
     has_incomplete_inputs: bool,
     /// Paths of the outputs that were sent to the manager.
@@ -143,6 +146,8 @@ impl TaskDirectory {
                         permit,
                         changes: None,
                         open_paths: OpenPaths::default(),
+                        start_parent_entries: Vec::new(),
+                        has_warned_of_open_output: false,
                         has_incomplete_inputs: false,
                         sent_paths: BTreeSet::new(),
                     });
@@ -242,9 +247,7 @@ impl TaskDirectory {
         let mut summaries = vec![summarize(self.attempt_key, &worker_files.authored)];
         if should_retain_unsent {
             summaries.insert(0, self.retain(self.attempt_key, self.path(), unsent_changes));
-            if user == DirectoryUser::Exited {
-                summaries.insert(0, self.retain_parent_dir_files());
-            }
+            summaries.insert(0, self.retain_parent_dir_files(user));
         }
         let merge = |left: RetainedFiles, right: RetainedFiles| RetainedFiles {
             file_count: left.file_count + right.file_count,
@@ -268,8 +271,12 @@ impl TaskDirectory {
     }
 
     /// Like [`Self::retain`], for the files that the task wrote to `..`.
-    fn retain_parent_dir_files(&self) -> Option<RetainedFiles> {
-        let outside_dir = scratch::collect_outside_files(&self.scratch_dir, self.path(), self.attempt_key)?;
+    fn retain_parent_dir_files(&self, user: DirectoryUser) -> Option<RetainedFiles> {
+        let mut entries = scratch::outside_files(self.path());
+        if user == DirectoryUser::Running {
+            entries.retain(|entry| !self.stays_in_parent_dir(entry));
+        }
+        let outside_dir = scratch::collect_outside_files(&self.scratch_dir, entries, self.attempt_key)?;
         let changes = changes_since(&scratch::start_marker_path(&self.scratch_dir, &outside_dir), &outside_dir);
         let retained_files = self.retain(self.attempt_key, &outside_dir, changes);
         cache::force_remove(&outside_dir);

@@ -16,7 +16,7 @@ pub(super) struct TaskProcess {
     pub(super) memory: MemoryWatch,
     /// `None` if the process inherits the agent's working directory.
     pub(super) working_dir: Option<PathBuf>,
-    pub(super) _resources: ResourceGrant,
+    pub(super) resources: ResourceGrant,
     /// Declared last, so that the resources are free by the time that they no longer count as claimed.
     pub(super) claim: ResourceClaim,
 }

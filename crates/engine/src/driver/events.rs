@@ -103,7 +103,6 @@ impl BatchDriver<'_> {
                         is_own_build: info.build == titan_agent::build_id(),
                         slots: capacity.slots,
                         resources: HostResources {
-                            cores: capacity.cores,
                             memory_bytes: capacity.memory_bytes,
                             custom: capacity.resources.clone(),
                         },

@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use rustix::process::Pid;
 
-use super::tree::{ProcessTree, peak_resident_bytes};
-use crate::{OpenFile, ProcessUsage};
+use super::tree::{ProcessTree, parse_pid, peak_resident_bytes};
+use crate::{FileAccess, OpenFile, ProcessUsage};
 
 impl ProcessTree {
     /// Lists the files that the processes have open, and their working directories.
@@ -22,15 +22,29 @@ impl ProcessTree {
                     && path.is_absolute()
                 {
                     // The permissions of the link show the descriptor's access mode.
-                    let is_writable = descriptor.metadata().is_ok_and(|link| link.mode() & 0o200 != 0);
-                    files.push(OpenFile { path, is_writable });
+                    let access = match descriptor.metadata().map(|link| link.mode() & 0o600) {
+                        Ok(0o600) => FileAccess::ReadWrite,
+                        Ok(0o200) => FileAccess::Write,
+                        _ => FileAccess::Read,
+                    };
+                    files.push(OpenFile { path, access });
                 }
             }
             if let Ok(path) = fs::read_link(format!("/proc/{pid}/cwd")) {
-                files.push(OpenFile { path, is_writable: false });
+                files.push(OpenFile { path, access: FileAccess::Read });
             }
         }
         Ok(files)
+    }
+
+    /// Returns the IDs of all threads.
+    pub(super) fn threads(&self) -> Vec<Pid> {
+        let mut threads = Vec::new();
+        for pid in self.members() {
+            let Ok(entries) = fs::read_dir(format!("/proc/{pid}/task")) else { continue };
+            threads.extend(entries.flatten().filter_map(|entry| parse_pid(entry.file_name().to_str()?)));
+        }
+        threads
     }
 
     /// Measures what the processes have used so far.

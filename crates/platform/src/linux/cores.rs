@@ -7,15 +7,21 @@
 use std::fs::File;
 use std::path::Path;
 
+use rustix::process::Pid;
 use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
+
+use super::tree::ProcessTree;
 
 /// The sysfs directory that has a subdirectory for each core.
 const SYSFS_CPU_DIR: &str = "/sys/devices/system/cpu";
 
-/// The cores that are reserved for one task, each as its number and its locked sysfs directory. Dropping the
-/// reservation releases the cores.
+/// The cores that are reserved for one task. Dropping the reservation releases them.
 #[derive(Debug, Default)]
-pub struct CoreReservation(Vec<(usize, File)>);
+pub struct CoreReservation {
+    cores: Vec<usize>,
+    /// The locked sysfs directory of each core. Empty after [`Self::release`].
+    locks: Vec<File>,
+}
 
 impl CoreReservation {
     /// Reserves `count` of the cores that this process may use. The reservation is empty if fewer are free.
@@ -23,9 +29,7 @@ impl CoreReservation {
         if count == 0 {
             return Self::default();
         }
-        let Ok(affinity_mask) = sched_getaffinity(None) else { return Self::default() };
-        let allowed_cores = (0..CpuSet::MAX_CPU).filter(|core| affinity_mask.is_set(*core));
-        Self::reserve_from(Path::new(SYSFS_CPU_DIR), allowed_cores, count)
+        Self::reserve_from(Path::new(SYSFS_CPU_DIR), allowed_cores().into_iter(), count)
     }
 
     fn reserve_from(cpu_dir: &Path, allowed_cores: impl Iterator<Item = usize>, count: usize) -> Self {
@@ -33,28 +37,65 @@ impl CoreReservation {
             let lock = File::open(cpu_dir.join(format!("cpu{core}"))).ok()?;
             lock.try_lock().ok().map(|()| (core, lock))
         };
-        let reservation = Self(allowed_cores.filter_map(try_lock_core).take(count).collect());
-        if reservation.0.len() == count { reservation } else { Self::default() }
+        let (cores, locks) = allowed_cores.filter_map(try_lock_core).take(count).unzip();
+        let reservation = Self { cores, locks };
+        if reservation.cores.len() == count { reservation } else { Self::default() }
     }
 
     /// Pins the current thread, and the processes that it spawns, to the reserved cores.
     pub fn pin_current_thread(&self) {
-        if self.0.is_empty() {
+        if !self.cores.is_empty() {
+            pin(None, &self.cores);
+        }
+    }
+
+    /// Releases the cores, but remembers them for [`Self::renew`].
+    pub fn release(&mut self) {
+        for lock in self.locks.drain(..) {
+            // Closing the file may not release the lock: a child that is being spawned holds a copy of the descriptor
+            // until `exec`.
+            let _ = lock.unlock();
+        }
+    }
+
+    /// Reserves `count` cores after a release, preferably the same ones. If it gets others, moves `processes` to them.
+    pub fn renew(&mut self, count: usize, processes: &ProcessTree) {
+        if count == 0 {
             return;
         }
-        let mut set = CpuSet::new();
-        self.0.iter().for_each(|(core, _)| set.set(*core));
-        // Ignore errors: a core may have gone offline, which should not fail the task.
-        let _ = sched_setaffinity(None, &set);
+        let mut candidates = allowed_cores();
+        candidates.sort_by_key(|core| !self.cores.contains(core));
+        let mut renewed = Self::reserve_from(Path::new(SYSFS_CPU_DIR), candidates.iter().copied(), count);
+        renewed.cores.sort_unstable();
+        if renewed.cores != self.cores {
+            for thread in processes.threads() {
+                pin(Some(thread), if renewed.cores.is_empty() { &candidates } else { &renewed.cores });
+            }
+        }
+        *self = renewed;
     }
 }
 
 impl Drop for CoreReservation {
     fn drop(&mut self) {
-        // Closing the file may not release the lock: a child that is being spawned holds a copy of the descriptor until
-        // `exec`.
-        self.0.iter().for_each(|(_, lock)| drop(lock.unlock()));
+        self.release();
     }
+}
+
+/// Returns the cores that the current thread may use.
+fn allowed_cores() -> Vec<usize> {
+    let Ok(affinity_mask) = sched_getaffinity(None) else { return Vec::new() };
+    (0..CpuSet::MAX_CPU).filter(|core| affinity_mask.is_set(*core)).collect()
+}
+
+/// Sets the affinity of a thread, or else of the current one.
+fn pin(thread: Option<Pid>, cores: &[usize]) {
+    let mut set = CpuSet::new();
+    for core in cores {
+        set.set(*core);
+    }
+    // Ignore errors: a core may have gone offline, which should not fail the task.
+    let _ = sched_setaffinity(thread, &set);
 }
 
 #[cfg(test)]
@@ -70,7 +111,7 @@ mod tests {
         let reserve = |allowed_cores: &[usize], count| {
             CoreReservation::reserve_from(cpu_dir.path(), allowed_cores.iter().copied(), count)
         };
-        let core_ids = |reservation: &CoreReservation| reservation.0.iter().map(|(core, _)| *core).collect::<Vec<_>>();
+        let core_ids = |reservation: &CoreReservation| reservation.cores.clone();
         let first = reserve(&[0, 1, 2, 3], 2);
         let second = reserve(&[1, 2, 3], 1);
         assert_eq!((core_ids(&first), core_ids(&second)), (vec![0, 1], vec![2]));

@@ -172,7 +172,7 @@ fn read_environment(pid: Pid) -> Vec<u8> {
     Vec::new()
 }
 
-fn parse_pid(text: &str) -> Option<Pid> {
+pub(super) fn parse_pid(text: &str) -> Option<Pid> {
     text.parse().ok().filter(|pid| *pid > 0).and_then(Pid::from_raw)
 }
 

@@ -7,7 +7,7 @@ use std::process::{Command, Stdio};
 
 use rustix::process::Pid;
 
-use crate::OpenFile;
+use crate::{FileAccess, OpenFile};
 
 pub(super) fn open_files(process_groups: &[Pid]) -> io::Result<Vec<OpenFile>> {
     let groups: Vec<String> = process_groups.iter().map(Pid::to_string).collect();
@@ -26,12 +26,13 @@ pub(super) fn open_files(process_groups: &[Pid]) -> io::Result<Vec<OpenFile>> {
 /// Parses lines that each start with the letter of a field: a descriptor, then its access mode, then its name.
 fn parse(output: &[u8]) -> Vec<OpenFile> {
     let mut files = Vec::new();
-    let mut is_writable = false;
+    let mut access = FileAccess::Read;
     for line in output.split(|byte| *byte == b'\n') {
         match line {
-            [b'f', ..] => is_writable = false,
-            b"aw" | b"au" => is_writable = true,
-            [b'n', b'/', ..] => files.push(OpenFile { path: OsStr::from_bytes(&line[1..]).into(), is_writable }),
+            [b'f', ..] => access = FileAccess::Read,
+            b"aw" => access = FileAccess::Write,
+            b"au" => access = FileAccess::ReadWrite,
+            [b'n', b'/', ..] => files.push(OpenFile { path: OsStr::from_bytes(&line[1..]).into(), access }),
             _ => {}
         }
     }
@@ -45,7 +46,10 @@ mod tests {
     #[test]
     fn parses_paths_with_their_access_mode() {
         let files = parse(b"p7\nfcwd\na \nn/w\nf1\naw\nnpipe\nf3\nau\nn/w/a b\nf4\nar\nn/w/c\n");
-        let file = |path: &str, is_writable| OpenFile { path: path.into(), is_writable };
-        assert_eq!(files, [file("/w", false), file("/w/a b", true), file("/w/c", false)]);
+        let file = |path: &str, access| OpenFile { path: path.into(), access };
+        assert_eq!(
+            files,
+            [file("/w", FileAccess::Read), file("/w/a b", FileAccess::ReadWrite), file("/w/c", FileAccess::Read)]
+        );
     }
 }

@@ -67,6 +67,10 @@ pub mod cores {
         }
 
         pub fn pin_current_thread(&self) {}
+
+        pub fn release(&mut self) {}
+
+        pub fn renew(&mut self, _count: usize, _processes: &super::tree::ProcessTree) {}
     }
 }
 

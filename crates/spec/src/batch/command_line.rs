@@ -21,8 +21,15 @@ pub fn command_line(job: &Job, values: &[Vec<u8>], number: u64) -> Vec<u8> {
         _ => shell::join_quoted(&args),
     };
     if let Some(line) = job.worker_line(values.len()) {
+        // A plain pipe would not take the worker's status.
         let quoted_line = shell::join_quoted(&[line.expand_text(values, number)]);
-        return [b"printf '%s\\n' ", &quoted_line[..], b" | ", &shell::join_quoted(&args)].concat();
+        return [
+            b"printf '%s\\n' ",
+            &quoted_line[..],
+            b" | titan map --local --persistent ",
+            &shell::join_quoted(&args),
+        ]
+        .concat();
     }
     match (&job.stdin, job.stdin.is_chunk().then(|| InputChunk::from_values(values)).flatten()) {
         (StdinSpec::FileChunk { path, .. }, Some(chunk)) => {

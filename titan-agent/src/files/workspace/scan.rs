@@ -134,11 +134,7 @@ impl TaskWorkspace {
             original_stamp.take_if(|original_stamp| Some(*original_stamp) != current_stamp);
         }
         let (mut writes, cache_roots) = collector.finish();
-        // A change to a directory that is an input stays the task's, like the matching entry in `invalidated_inputs`.
-        let is_workers = |change: &mut FileChange| {
-            self.is_worker_file(&change.path) && !(change.is_dir && self.task_inputs.contains_key(&change.path))
-        };
-        let worker_files = writes.extract_if(.., is_workers).collect();
+        let worker_files = self.extract_worker_files(&mut writes);
         WorkspaceChanges { writes, worker_files, invalidated_inputs, cache_roots, paths_to_delete, modes_to_restore }
     }
 

@@ -2,7 +2,8 @@
 //!
 //! A *worker file* belongs to the worker instead of a task. It stays in place, and is never a later task's output:
 //!
-//! - A file that the worker wrote or opened for writing before it read its first task stays until the worker exits.
+//! - A file that the worker wrote before it read its first task stays until the worker exits. So does an input that it
+//!   opened only for writing, such as a log.
 //! - A file that is open at the end of a task stays until the end of a task at which it is closed.
 //!
 //! The ancestors of these files are worker files too, unless they contain shared inputs and therefore stay anyway.
@@ -11,13 +12,15 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::fs::{self, Metadata, Permissions};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
 
+use titan_blobs::database::database_of_log;
 use titan_fs::{UMASK, as_path};
-use titan_platform::OpenFile;
+use titan_platform::{FileAccess, OpenFile};
 use titan_proto::files::{FileEntry, FileEntryKind, parent_dirs};
 
 use super::{TaskWorkspace, WorkspaceChanges};
-use crate::files::changes::FileChange;
+use crate::files::changes::{ChangeRole, FileChange};
 use crate::files::retained::AttemptKey;
 use crate::files::stamp::{MetadataStamp, stamp_of};
 
@@ -30,9 +33,9 @@ pub(super) struct WorkerFile {
     author: Option<AttemptKey>,
 }
 
-/// The paths in a workspace that a worker has open, and their ancestors. The flag is true if one is open for writing.
+/// The paths in a workspace or in its `..` that a worker has open, and their ancestors.
 #[derive(Debug, Default)]
-pub(crate) struct OpenPaths(HashMap<Vec<u8>, bool>);
+pub(crate) struct OpenPaths(HashMap<Vec<u8>, FileAccess>);
 
 /// What the end of an attempt means for the worker files.
 #[derive(Debug, Default)]
@@ -45,12 +48,16 @@ pub(crate) struct WorkerFileUpdate {
 
 impl OpenPaths {
     pub(crate) fn new(workspace: &TaskWorkspace, files: &[OpenFile]) -> Self {
-        let mut paths = HashMap::new();
+        let mut paths: HashMap<Vec<u8>, FileAccess> = HashMap::new();
         let Ok(root) = fs::canonicalize(&workspace.path) else { return Self::default() };
         for file in files {
-            let Ok(rel_path) = file.path.strip_prefix(&root) else { continue };
+            let in_parent = || Some(Path::new("..").join(file.path.strip_prefix(root.parent()?).ok()?));
+            let Some(rel_path) = file.path.strip_prefix(&root).ok().map(Path::to_owned).or_else(in_parent) else {
+                continue;
+            };
             let rel_path = rel_path.as_os_str().as_bytes();
-            *paths.entry(rel_path.to_vec()).or_default() |= file.is_writable;
+            let access = paths.entry(rel_path.to_vec()).or_default();
+            *access = file.access.max(*access);
             for parent in parent_dirs(rel_path) {
                 paths.entry(parent.to_vec()).or_default();
             }
@@ -65,7 +72,7 @@ impl OpenPaths {
     }
 
     pub(crate) fn is_writable(&self, rel_path: &[u8]) -> bool {
-        self.0.get(rel_path) == Some(&true)
+        self.0.get(rel_path).is_some_and(|access| *access != FileAccess::Read)
     }
 }
 
@@ -87,6 +94,38 @@ impl TaskWorkspace {
             || self.worker_files.values().any(|file| !file.is_from_start)
     }
 
+    /// Returns the paths of the files from the worker's start that would be outputs if a task had written them.
+    pub(crate) fn withheld_paths<'c>(&self, changes: &'c WorkspaceChanges) -> impl Iterator<Item = &'c [u8]> {
+        let is_withheld = |change: &&FileChange| {
+            let file = &self.worker_files[&change.path];
+            file.is_from_start
+                && !change.is_dir
+                && change.role == ChangeRole::Output
+                && file.saved_stamp != Some(change.stamp)
+        };
+        changes.worker_files.iter().filter(is_withheld).map(|change| &change.path[..])
+    }
+
+    /// Takes the worker's files out of the changes that a scan has found.
+    pub(super) fn extract_worker_files(&mut self, writes: &mut Vec<FileChange>) -> Vec<FileChange> {
+        if self.worker_files.is_empty() {
+            return Vec::new();
+        }
+        // The transaction log of an input has the task's changes to that database, whoever created the log.
+        for change in writes.iter().filter(|change| change.size_bytes > 0) {
+            if database_of_log(&change.path)
+                .is_some_and(|database| self.find_input(database).is_some() && !self.is_worker_file(database))
+            {
+                self.worker_files.remove(&change.path);
+            }
+        }
+        // A change to a directory that is an input stays the task's, like the matching entry in `invalidated_inputs`.
+        let is_workers = |change: &mut FileChange| {
+            self.is_worker_file(&change.path) && !(change.is_dir && self.task_inputs.contains_key(&change.path))
+        };
+        writes.extract_if(.., is_workers).collect()
+    }
+
     /// Returns the paths of the worker files that exist nowhere else.
     pub(crate) fn unsent_worker_paths(&self) -> BTreeSet<Vec<u8>> {
         self.worker_files.iter().filter(|(_, file)| file.author.is_some()).map(|(path, _)| path.clone()).collect()
@@ -102,9 +141,10 @@ impl TaskWorkspace {
                 self.shared_stamps[index] = self.metadata(&entry.path).filter(Metadata::is_dir).as_ref().map(stamp_of);
             }
         }
-        for rel_path in open_paths.0.keys() {
-            if let Some(metadata) = self.metadata(rel_path)
-                && open_paths.is_writable(rel_path)
+        for (rel_path, access) in &open_paths.0 {
+            if *access == FileAccess::Write
+                && self.find_input(rel_path).is_some()
+                && let Some(metadata) = self.metadata(rel_path)
             {
                 self.adopt_start_file(rel_path, Some(stamp_of(&metadata)));
             }

@@ -1,5 +1,7 @@
 //! Keeps a persistent worker's directory at its path, and passes it from one attempt to the next.
 
+use std::os::unix::ffi::OsStrExt;
+use std::path::Path;
 use std::sync::{Arc, PoisonError};
 
 use titan_fs::as_path;
@@ -10,19 +12,25 @@ use crate::files::start_marker::WorkerRecord;
 use crate::files::workspace::OpenPaths;
 use crate::process::attempt::CommandAttempt;
 use crate::process::tree::TaskProcessTree;
-use crate::scratch::start_marker_path;
+use crate::scratch::{outside_files, start_marker_path};
 
 impl TaskDirectory {
     /// Makes the files that a worker has written so far its own. It must be waiting for its first task.
     pub(in crate::process) fn adopt_start_files(&mut self, worker: &TaskProcessTree) {
         self.workspace.adopt_start_files(&self.find_open_paths(worker));
+        self.start_parent_entries = outside_files(self.path());
     }
 
     /// Scans the directory of a worker that has reported its task's status.
     pub(in crate::process) fn scan_with_open_files(&mut self, worker: &TaskProcessTree) {
+        let has_new_parent_entries =
+            outside_files(self.path()).iter().any(|entry| !self.start_parent_entries.contains(entry));
         let (workspace, changes, _) = self.scan_changes();
-        self.open_paths =
-            if workspace.depends_on_open_files(changes) { self.find_open_paths(worker) } else { OpenPaths::default() };
+        self.open_paths = if has_new_parent_entries || workspace.depends_on_open_files(changes) {
+            self.find_open_paths(worker)
+        } else {
+            OpenPaths::default()
+        };
     }
 
     fn find_open_paths(&self, worker: &TaskProcessTree) -> OpenPaths {
@@ -31,6 +39,37 @@ impl TaskDirectory {
             Vec::new()
         });
         OpenPaths::new(&self.workspace, &files)
+    }
+
+    /// Warns about an output that a worker still has open, and about a file of the worker that looks like an output.
+    pub(in crate::process) fn warn_about_outputs(
+        &mut self,
+        open_output: Option<&[u8]>,
+        withheld_output: Option<&[u8]>,
+    ) {
+        if let Some(path) = withheld_output {
+            self.warn(format!(
+                "{} is neither downloaded nor passed on, because a persistent worker wrote or opened it at its start; \
+                 to make it an output, do that in each task",
+                as_path(path).display()
+            ));
+        }
+        // Each task's output has another name, so one warning has to stand for all of them.
+        if let Some(path) = open_output
+            && !std::mem::replace(&mut self.has_warned_of_open_output, true)
+        {
+            self.warn(format!(
+                "output {} was still open when a persistent worker reported the task's status, so it may be \
+                 incomplete; close each output first",
+                as_path(path).display()
+            ));
+        }
+    }
+
+    /// Returns true if an entry of `..` stays while the worker runs, because it is from its start or open.
+    pub(super) fn stays_in_parent_dir(&self, entry: &Path) -> bool {
+        self.start_parent_entries.iter().any(|start_entry| start_entry == entry)
+            || entry.file_name().is_some_and(|name| self.open_paths.contains(&[b"../", name.as_bytes()].concat()))
     }
 
     /// Like [`Self::release`], but leaves the directory to its worker. Returns false if that cannot run another task.
@@ -59,7 +98,7 @@ impl TaskDirectory {
         let should_retain_unsent = !self.has_incomplete_inputs;
         self.release_with(should_retain_unsent, |task_dir, files| {
             task_dir.warn(format!(
-                "a persistent worker wrote {} after its last task; the host keeps it for 'titan fetch'",
+                "a persistent worker has left {} at its exit; the host keeps it for 'titan fetch'",
                 files.largest_path
             ));
         });

@@ -5,6 +5,8 @@ use std::os::fd::AsFd;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use titan_platform::spawn::ExitInfo;
+
 use super::WorkerSession;
 use crate::attempt_events::AttemptReporter;
 use crate::poll::wait_readable;
@@ -32,7 +34,8 @@ pub(super) fn stop_workers(workers: Vec<IdleWorker>, timeout: Duration) {
     }
     let deadline = Instant::now() + timeout;
     for mut worker in workers {
-        if !worker.wait_for_exit(deadline) {
+        let has_exited = worker.wait_for_exit(deadline);
+        if !has_exited {
             worker.warn("a persistent worker was killed, because it did not exit at the end of its stdin");
             worker.process.tree.kill();
             while !worker.wait_for_exit(Instant::now() + KILL_INTERVAL) {
@@ -40,8 +43,12 @@ pub(super) fn stop_workers(workers: Vec<IdleWorker>, timeout: Duration) {
             }
         }
         worker.process.tree.terminate_leftovers(deadline.saturating_duration_since(Instant::now()));
-        // No task is left to report the exit status for.
-        let _ = worker.process.root.wait();
+        if let Ok(ExitInfo { status, .. }) = worker.process.root.wait()
+            && has_exited
+            && !status.success()
+        {
+            worker.warn(&format!("a persistent worker has failed after its last task ({status})"));
+        }
         if let Some(task_dir) = worker.task_dir {
             task_dir.release_idle();
         }

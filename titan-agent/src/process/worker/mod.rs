@@ -1,7 +1,7 @@
 //! Persistent workers: processes that run many tasks of a job, one after another.
 //!
 //! An attempt takes an idle worker from the [`pool`] or starts one, and supervises it like any other process. The
-//! attempt is over when the worker writes a status to its [`channel`]. A worker that has to be terminated is not reused.
+//! attempt finishes when the worker writes a status to its [`channel`]. A worker that has to be terminated is not reused.
 //!
 //! Workers do not belong to slots, so that a few tasks at a time need only a few workers.
 
@@ -70,7 +70,7 @@ pub(super) struct WorkerSession {
     /// The number of tasks whose status the worker has reported.
     finished_count: u64,
     has_failed_task: bool,
-    /// False if the files from the worker's start cannot be told from those of its first task.
+    /// False if the files from the worker's start cannot be distinguished from those of its first task.
     is_reusable: bool,
     /// The usage when it was last measured, and the time of that measurement.
     usage: (ProcessUsage, Instant),
@@ -79,7 +79,7 @@ pub(super) struct WorkerSession {
 /// How far a worker is with its current task.
 enum TaskPhase {
     /// The line was sent without its newline. Once a new worker has read that much, it has finished starting, and
-    /// cannot have begun the task. The files that exist at that moment are therefore its own.
+    /// cannot have started the task. The files that exist at that moment are therefore its own.
     Starting {
         since: Instant,
     },
@@ -189,8 +189,8 @@ impl WorkerSession {
         match self.channel.read_status() {
             Some(status) => self.phase = TaskPhase::Answered(status),
             None => attempt.warn(
-                "a persistent worker is reading stdin again without having reported its task's status; end each task \
-                 with 'echo $? >&0', and run programs that read stdin with '</dev/null'"
+                "a persistent worker is reading stdin again without having reported its task's status; it must read one \
+                 line at a time, end each task with 'echo $? >&0', and run its programs with '</dev/null'"
                     .to_owned(),
             ),
         }

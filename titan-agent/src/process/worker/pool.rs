@@ -1,22 +1,24 @@
 //! Holds the idle persistent workers, and stops them when their resources are needed or their job has finished.
 
-use std::collections::BTreeSet;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::Duration;
 
+use titan_platform::fd_limit;
 use titan_platform::sync::lock;
-use titan_proto::command::{CommandJob, HostResources, WORKER_EXIT_TIMEOUT};
+use titan_proto::command::{HostResources, WORKER_EXIT_TIMEOUT};
 use titan_proto::id::JobId;
 
 use super::WorkerSettings;
 use super::idle::{IdleWorker, stop_workers};
 use crate::process::attempt::CommandAttempt;
 use crate::process::claims::{ClaimCounter, ResourceClaim};
+use crate::process::host_context::FDS_PER_ATTEMPT;
 
 /// How long an idle worker may take to exit if the agent itself is exiting. Its manager waits two seconds for that.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
+const RESTARTS_BEFORE_WARNING: u32 = 3;
 
 #[derive(Default)]
 pub(crate) struct WorkerPool {
@@ -24,7 +26,6 @@ pub(crate) struct WorkerPool {
     /// Held while workers are stopped, so that no attempt starts with resources that are not free yet.
     stop_lock: Mutex<()>,
     claims: Arc<ClaimCounter>,
-    started_count: AtomicU64,
 }
 
 #[derive(Default)]
@@ -32,6 +33,15 @@ struct WorkerPoolState {
     /// Least recently used first.
     idle: Vec<IdleWorker>,
     finished_jobs: BTreeSet<JobId>,
+    started_count: u64,
+    evictions: BTreeMap<JobId, Evictions>,
+}
+
+/// How often a job has needed a worker again after one was stopped for its resources.
+#[derive(Default)]
+struct Evictions {
+    is_restart_pending: bool,
+    restart_count: u32,
 }
 
 impl WorkerPool {
@@ -57,14 +67,31 @@ impl WorkerPool {
         lock(&self.state).finished_jobs.remove(&job);
     }
 
-    /// Returns the 1-based number for a new worker.
-    pub(in crate::process) fn next_worker_number(&self) -> u64 {
-        self.started_count.fetch_add(1, Ordering::Relaxed) + 1
+    /// Records that an attempt starts a worker, and returns the worker's 1-based number.
+    pub(in crate::process) fn register_start(&self, attempt: &CommandAttempt) -> u64 {
+        let mut state = lock(&self.state);
+        // The busy workers may all become idle, and other tasks then fill the slots.
+        let max_process_count = state.idle.len() as u64 + 2 * u64::from(self.claims.slots());
+        fd_limit::raise_for_tasks(max_process_count, FDS_PER_ATTEMPT);
+        state.started_count += 1;
+        let worker_number = state.started_count;
+        let evictions = state.evictions.entry(attempt.task.job).or_default();
+        evictions.restart_count += u32::from(std::mem::take(&mut evictions.is_restart_pending));
+        let restarts_often = evictions.restart_count >= RESTARTS_BEFORE_WARNING;
+        drop(state);
+        if restarts_often {
+            attempt.warn(format!(
+                "the persistent workers of job '{}' keep restarting, because other tasks need their resources or \
+                 different settings; use 'priority' or 'after' to run the jobs one after another",
+                attempt.job.spec.name
+            ));
+        }
+        worker_number
     }
 
     /// Claims the resources for a new process, and stops the idle workers that hold them.
-    pub(in crate::process) fn claim(&self, job: &CommandJob) -> ResourceClaim {
-        let claim = self.claims.claim(job);
+    pub(in crate::process) fn claim(&self, attempt: &CommandAttempt) -> ResourceClaim {
+        let claim = self.claims.claim(attempt.task.job, &attempt.job.spec);
         self.stop_surplus();
         claim
     }
@@ -131,7 +158,9 @@ impl WorkerPool {
     }
 
     fn stop_first(&self, is_selected: impl Fn(&IdleWorker) -> bool) -> bool {
-        self.stop_selected(|state| state.idle.extract_if(.., |worker| is_selected(worker)).take(1).collect())
+        self.stop_selected(|state| {
+            state.idle.iter().position(is_selected).map(|index| state.evict(index)).into_iter().collect()
+        })
     }
 
     /// Stops the workers of finished jobs, and then as few others as it takes to fit all claims into the host.
@@ -159,6 +188,12 @@ impl WorkerPool {
 }
 
 impl WorkerPoolState {
+    fn evict(&mut self, index: usize) -> IdleWorker {
+        let worker = self.idle.remove(index);
+        self.evictions.entry(worker.session.settings.job_id).or_default().is_restart_pending = true;
+        worker
+    }
+
     fn take_surplus(&mut self) -> Vec<IdleWorker> {
         let is_finished = |worker: &mut IdleWorker| self.finished_jobs.contains(&worker.session.settings.job_id);
         let finished_workers: Vec<IdleWorker> = self.idle.extract_if(.., is_finished).collect();
@@ -168,7 +203,7 @@ impl WorkerPoolState {
         // Among those that free the most kinds of scarce resources, take the least recently used.
         let scarce_counts = self.idle.iter().map(|worker| worker.process.claim.scarce_resource_count());
         match scarce_counts.enumerate().rev().max_by_key(|(_, count)| *count) {
-            Some((index, 1..)) => vec![self.idle.remove(index)],
+            Some((index, 1..)) => vec![self.evict(index)],
             _ => Vec::new(),
         }
     }
