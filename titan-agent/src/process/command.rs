@@ -6,6 +6,7 @@ use std::io;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::{Path, PathBuf};
 
+use titan_platform::fd_limit;
 use titan_platform::spawn::{ProgramSpec, Redirect};
 use titan_proto::command::{CommandArg, TaskWorkdir};
 use titan_proto::message::AttemptOutcome;
@@ -49,7 +50,7 @@ pub(super) fn build_program<'e>(
             true => [Redirect::Pipe, Redirect::Pipe],
             false => [Redirect::Null, Redirect::Null],
         },
-        open_file_limit: attempt.host.open_file_limit,
+        open_file_limit: fd_limit::original_limit(),
         nice_increment: attempt.job.spec.nice,
         cgroup_procs: None,
     })

@@ -5,7 +5,6 @@ use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockWriteGuard};
 use std::time::{Duration, Instant};
 
-use rustix::process::Rlimit;
 use titan_platform::fd_limit;
 use titan_platform::sync::lock;
 use titan_proto::message::{MAX_REASON_CHARS, SessionConfig, ToManager};
@@ -41,8 +40,6 @@ pub(crate) struct HostContext {
     pub(super) scratch: Arc<ScratchDirs>,
     pub(super) resources: Arc<ResourceAllocator>,
     pub(crate) services: Arc<EndpointRegistry>,
-    /// The open file limit for tasks, or `None` if they inherit the agent's limit.
-    pub(super) open_file_limit: Option<Rlimit>,
     /// Task directories that later attempts can reuse.
     pub(super) workspace_pool: Arc<WorkspacePool>,
     /// Stores the files that tasks wrote but the manager did not download.
@@ -80,7 +77,6 @@ impl HostContext {
             ..
         } = config;
         fd_limit::raise_for_tasks(slots.into(), FDS_PER_ATTEMPT);
-        let open_file_limit = fd_limit::original_limit();
         let services = Arc::new(EndpointRegistry::new(Arc::clone(&scratch)));
         let allocation = remaining_time_ms
             .map(Duration::from_millis)
@@ -93,7 +89,6 @@ impl HostContext {
             scratch,
             resources: Arc::default(),
             services,
-            open_file_limit,
             disk_space: DiskSpaceGuard::default(),
             output_cache: OutputCache::new(max_host_cache_bytes),
             sent_build_cache_bytes: AtomicU64::new(0),

@@ -13,6 +13,7 @@ use std::time::{Duration, Instant};
 
 use titan_fs::cache;
 use titan_platform::errors::is_resource_shortage;
+use titan_platform::fd_limit;
 use titan_platform::spawn::{ProgramSpec, Redirect, SpawnedProcess};
 use titan_platform::sync::lock;
 use titan_proto::command::{PROJECT_DIR_ENV, SETUP_DIR_ENV, SETUP_STATUS_CHECK};
@@ -218,7 +219,7 @@ fn build_program<'e>(
         working_dir: None,
         stdin: None,
         outputs: [Redirect::Null, Redirect::File(stderr)],
-        open_file_limit: attempt.host.open_file_limit,
+        open_file_limit: fd_limit::original_limit(),
         nice_increment: 0,
         cgroup_procs: None,
     })

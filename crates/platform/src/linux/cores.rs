@@ -60,12 +60,15 @@ impl CoreReservation {
 
     /// Reserves `count` cores after a release, preferably the same ones. If it gets others, moves `processes` to them.
     pub fn renew(&mut self, count: usize, processes: &ProcessTree) {
-        if count == 0 {
-            return;
+        if count > 0 {
+            self.renew_from(Path::new(SYSFS_CPU_DIR), count, processes);
         }
+    }
+
+    fn renew_from(&mut self, cpu_dir: &Path, count: usize, processes: &ProcessTree) {
         let mut candidates = allowed_cores();
         candidates.sort_by_key(|core| !self.cores.contains(core));
-        let mut renewed = Self::reserve_from(Path::new(SYSFS_CPU_DIR), candidates.iter().copied(), count);
+        let mut renewed = Self::reserve_from(cpu_dir, candidates.iter().copied(), count);
         renewed.cores.sort_unstable();
         if renewed.cores != self.cores {
             for thread in processes.threads() {
@@ -100,7 +103,9 @@ fn pin(thread: Option<Pid>, cores: &[usize]) {
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeSet;
     use std::fs;
+    use std::process::{Command, Stdio};
 
     use super::*;
 
@@ -120,5 +125,32 @@ mod tests {
         drop(first);
         assert_eq!(core_ids(&reserve(&[0, 1, 2, 3], 3)), [0, 1, 3]);
         assert_eq!(core_ids(&reserve(&[7], 1)), [], "core 7 does not exist");
+    }
+
+    #[test]
+    fn renewal_prefers_the_same_core_and_otherwise_moves_the_processes() {
+        let all_cores = allowed_cores();
+        let (Some(&first), Some(&last)) = (all_cores.first(), all_cores.last()) else { panic!("no core is allowed") };
+        let cpu_dir = tempfile::tempdir().unwrap();
+        for core in BTreeSet::from([first, last]) {
+            fs::create_dir(cpu_dir.path().join(format!("cpu{core}"))).unwrap();
+        }
+        let reserve = |core| CoreReservation::reserve_from(cpu_dir.path(), [core].into_iter(), 1);
+        let mut child = Command::new("cat").stdin(Stdio::piped()).spawn().unwrap();
+        let pid = Pid::from_child(&child);
+        let processes = ProcessTree::new(pid, vec![b"UNUSED_MARKER=1".to_vec()]);
+        pin(Some(pid), &[last]);
+        let mut reservation = reserve(last);
+        let mut renew_beside = |taken_cores: &[usize]| {
+            reservation.release();
+            let _others: Vec<CoreReservation> = taken_cores.iter().map(|core| reserve(*core)).collect();
+            reservation.renew_from(cpu_dir.path(), 1, &processes);
+            let affinity = sched_getaffinity(Some(pid)).unwrap();
+            all_cores.iter().copied().filter(|core| affinity.is_set(*core)).collect::<Vec<_>>()
+        };
+        assert_eq!(renew_beside(&[]), [last]);
+        assert_eq!(renew_beside(&[last]), [first]);
+        assert_eq!(renew_beside(&[first, last]), all_cores);
+        child.wait().unwrap();
     }
 }

@@ -271,7 +271,7 @@ impl JobReader<'_, '_, '_> {
                     self.report(spans.value_span(key), error.to_string(), error.hint().unwrap_or_default());
                 }
                 JobErrorKind::Persistent(error) => {
-                    self.report(span, error.to_string(), error.hint().unwrap_or_default())
+                    self.report(span, error.to_string(), error.hint().unwrap_or_default());
                 }
                 _ => self.report(span, kind.to_string(), ""),
             }

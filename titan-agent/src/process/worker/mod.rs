@@ -162,7 +162,7 @@ impl WorkerSession {
         self.channel.flush();
         match (self.channel.read_status(), &mut self.phase) {
             (Some(Ok(_)), TaskPhase::Starting { .. }) => {
-                self.phase = TaskPhase::Answered(Err(ProtocolError::EarlyStatus))
+                self.phase = TaskPhase::Answered(Err(ProtocolError::EarlyStatus));
             }
             (Some(status), _) => self.phase = TaskPhase::Answered(status),
             (None, TaskPhase::Starting { .. }) if self.channel.unread_bytes() == 0 => {
