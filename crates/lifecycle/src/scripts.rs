@@ -64,7 +64,9 @@ fn describe_ignored_shebang(batch: &Batch, job: &Job, script: &[u8]) -> Option<S
 pub(crate) fn describe_ignored_errors(batch: &Batch) -> Option<String> {
     let continues =
         |job: &&Job| script_text(job).is_some_and(|script| lint::continues_after_errors(&script, shell_options(job)));
-    let names: Vec<String> = batch.jobs.iter().filter(continues).map(|job| format!("'{}'", job.name)).collect();
+    // A persistent worker reports each status itself, and is meant to continue.
+    let ordinary_jobs = batch.jobs.iter().filter(|job| !job.is_persistent);
+    let names: Vec<String> = ordinary_jobs.filter(continues).map(|job| format!("'{}'", job.name)).collect();
     (!names.is_empty()).then(|| {
         format!(
             "only the last command of the script decides the result of {}; to stop at the first error, start it with \

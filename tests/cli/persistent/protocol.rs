@@ -204,6 +204,7 @@ fn tasks_share_a_worker_only_if_their_variables_are_equal() {
         ),
     );
     env.run_titan("batch -j1 b.toml").assert_exit_code(0);
+    env.run_titan("batch --check b.toml").assert_exit_code(0).assert_stderr_excludes("set -e");
     let log = env.read_text("log");
     assert_eq!(log.lines().collect::<BTreeSet<_>>(), ["x 1 x 1", "x 2 x 1", "y 1 y 2", "y 2 y 2"].into());
 }

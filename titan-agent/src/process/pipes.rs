@@ -40,19 +40,25 @@ impl RunningCommand {
         let time_left = time_left.min(attempt.host.scratch.evictor.poll());
         // Wait for capacity in the output buffer separately, because there is no file descriptor to poll for it.
         let has_capacity = attempt.sink.poll_capacity(time_left.min(POLL_INTERVAL));
-        let timeout = match has_capacity {
-            false => Duration::ZERO,
+        let mut timeout = if !has_capacity {
+            Duration::ZERO
+        } else if !attempt.sink.is_flushed() {
             // Wake up regularly to forward spilled output as capacity becomes available.
-            true if !attempt.sink.is_flushed() => time_left.min(BACKLOG_POLL_INTERVAL),
-            true if memory::needs_polling(attempt, &self.process.tree) => time_left.min(POLL_INTERVAL),
-            true => time_left,
+            time_left.min(BACKLOG_POLL_INTERVAL)
+        } else if memory::needs_polling(attempt, &self.process.tree) {
+            time_left.min(POLL_INTERVAL)
+        } else {
+            time_left
         };
-        let (should_read, timeout) = match std::mem::take(&mut self.pipe_just_closed) {
-            true => (false, timeout.min(PIPE_CLOSE_DELAY)),
-            false => (has_capacity, timeout),
+        let is_pausing = std::mem::take(&mut self.pipe_just_closed);
+        if is_pausing {
+            timeout = timeout.min(PIPE_CLOSE_DELAY);
+        }
+        let output_fds = if has_capacity && !is_pausing {
+            self.process.root.pipes.each_ref().map(|pipe| pipe.as_ref().map(AsFd::as_fd))
+        } else {
+            [None, None]
         };
-        let output_fds =
-            self.process.root.pipes.each_ref().map(|pipe| pipe.as_ref().filter(|_| should_read).map(AsFd::as_fd));
         let stop_fd = (!is_terminating).then(|| stop_pipe.as_fd());
         let (channel, timeout) = match &self.worker {
             Some(worker) if !is_terminating => {
@@ -131,7 +137,10 @@ impl RunningCommand {
 /// Reads from the stop pipe. A byte means that a [`ReplicaStopReason`] is set, and EOF means cancellation.
 fn read_stop_request(mut stop_pipe: &PipeReader, attempt: &CommandAttempt) -> TerminationReason {
     let received_byte = stop_pipe.read(&mut [0]).is_ok_and(|length| length > 0);
-    match attempt.stop_handle.replica_stop_reason().filter(|_| received_byte) {
+    if !received_byte {
+        return TerminationReason::Cancelled;
+    }
+    match attempt.stop_handle.replica_stop_reason() {
         Some(ReplicaStopReason::Retired) => TerminationReason::Retired,
         Some(ReplicaStopReason::Unhealthy(message)) => TerminationReason::Unhealthy { message },
         None => TerminationReason::Cancelled,
