@@ -1,10 +1,12 @@
 //! The directory of a worker: which files stay in it, and which count as a task's outputs.
 
-use titan_tests::test_env::TestEnv;
-use titan_tests::test_env::batches::{latest_batch_id, spawn_titan};
+use std::io::Write;
+
+use titan_tests::test_env::batches::{latest_batch_id, read_stdout, spawn_titan};
 use titan_tests::test_env::process::send_signal;
 use titan_tests::test_env::shell_hosts::wait_for_started_tasks;
-use titan_tests::testbed::Signal;
+use titan_tests::test_env::{TestEnv, WAIT_TIMEOUT};
+use titan_tests::testbed::{Signal, wait_until};
 
 use super::{env_with_host, map, map_command, on_local_and_remote_host, words, worker};
 
@@ -245,5 +247,33 @@ fn only_the_workers_own_files_stay_in_the_parent_directory() {
         let output = map(env, &format!("{hosts} --workdir ..."), &worker("touch ../cache", task), "::: a b");
         assert_eq!(output.assert_exit_code(0).stdout_text(), "cache\ncache log\n");
         assert_eq!([1, 2].map(|task| fetch(env, task, "outside/notes")), ["a\n", "b\n"]);
+    });
+}
+
+#[test]
+fn what_an_idle_worker_writes_does_not_reach_the_next_task() {
+    on_local_and_remote_host(|env, hosts| {
+        env.write("model", "weights\n");
+        let written = env.home().join("written");
+        let late_work =
+            format!("{}; echo late > late; echo x >> model; touch {}", env.blocking_script(), written.display());
+        let script = worker("", &format!("test $v = b || {{ ({late_work}) & }}; cat model"));
+        let values = env.home().join("values");
+        env.run_sh(&format!("mkfifo {}", values.display())).assert_exit_code(0);
+        let titan = spawn_titan(
+            env,
+            &map_command(env, &format!("{hosts} --sync"), &script, &format!("< {}", values.display())),
+        );
+        let mut values = std::fs::File::options().write(true).open(values).unwrap();
+        values.write_all(b"a\n").unwrap();
+        wait_until(WAIT_TIMEOUT, "the first task is printed", || read_stdout(env) == "weights\n");
+        env.unblock_tasks();
+        wait_until(WAIT_TIMEOUT, "the files are written", || written.exists());
+        values.write_all(b"b\n").unwrap();
+        drop(values);
+        titan.wait().assert_exit_code(0).assert_stderr_contains("between two tasks");
+        assert_eq!([read_stdout(env), env.read_text("model")], ["weights\nweights\n", "weights\n"]);
+        assert!(!env.path("late").exists());
+        assert_eq!(fetch(env, 1, "late"), "late\n");
     });
 }

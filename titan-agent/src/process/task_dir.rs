@@ -14,6 +14,7 @@ use std::fs;
 use std::io::PipeReader;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, PoisonError};
+use std::time::Instant;
 
 use titan_fs::cache;
 use titan_proto::command::ProjectId;
@@ -56,6 +57,8 @@ pub(super) struct TaskDirectory {
     /// What a persistent worker wrote to `..` at its start.
     start_parent_entries: Vec<PathBuf>,
     has_warned_of_open_output: bool,
+    /// When the directory last had no files of a task.
+    cleaned_at: Instant,
     /// Whether adding an attempt's inputs to an idle worker's directory has failed.
     has_incomplete_inputs: bool,
     /// Paths of the outputs that were sent to the manager.
@@ -148,6 +151,7 @@ impl TaskDirectory {
                         open_paths: OpenPaths::default(),
                         start_parent_entries: Vec::new(),
                         has_warned_of_open_output: false,
+                        cleaned_at: Instant::now(),
                         has_incomplete_inputs: false,
                         sent_paths: BTreeSet::new(),
                     });

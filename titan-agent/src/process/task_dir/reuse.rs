@@ -3,8 +3,10 @@
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::sync::{Arc, PoisonError};
+use std::time::{Duration, Instant};
 
 use titan_fs::as_path;
+use titan_proto::message::RetainedFiles;
 
 use super::{DirectoryUser, TaskDirectory, add_inputs, required_dirs};
 use crate::files::pool::total_bytes;
@@ -13,6 +15,9 @@ use crate::files::workspace::OpenPaths;
 use crate::process::attempt::CommandAttempt;
 use crate::process::tree::TaskProcessTree;
 use crate::scratch::{outside_files, start_marker_path};
+
+/// A task that follows the previous one sooner than this relies on the scan at the end of that task.
+const MIN_IDLE_TIME_FOR_SCAN: Duration = Duration::from_millis(1);
 
 impl TaskDirectory {
     /// Makes the files that a worker has written so far its own. It must be waiting for its first task.
@@ -74,14 +79,34 @@ impl TaskDirectory {
 
     /// Like [`Self::release`], but leaves the directory to its worker. Returns false if that cannot run another task.
     pub(in crate::process) fn finish_task(&mut self, should_retain_unsent: bool) -> bool {
+        self.clean_up(should_retain_unsent, Self::report_retained_files)
+    }
+
+    /// Moves out what an idle worker has written since its last status, so that it does not count as the next task's.
+    /// Returns false if the worker cannot run another task.
+    pub(in crate::process) fn remove_late_files(&mut self, worker: &TaskProcessTree) -> bool {
+        if self.cleaned_at.elapsed() < MIN_IDLE_TIME_FOR_SCAN {
+            return true;
+        }
+        self.scan_with_open_files(worker);
+        self.clean_up(/* should_retain_unsent */ true, |task_dir, files| {
+            task_dir.warn(format!(
+                "a persistent worker wrote {} between two tasks; the host keeps it for 'titan fetch'",
+                files.largest_path
+            ));
+        })
+    }
+
+    fn clean_up(&mut self, should_retain_unsent: bool, on_retained: impl FnOnce(&Self, RetainedFiles)) -> bool {
         let host = Arc::clone(&self.host);
         let _shutdown_guard = host.shutdown_lock.read().unwrap_or_else(PoisonError::into_inner);
         let (changes, retained_files) = self.save_files(DirectoryUser::Running, should_retain_unsent);
         if let Some(retained_files) = retained_files {
-            self.report_retained_files(retained_files);
+            on_retained(self, retained_files);
         }
         let is_reverted = self.workspace.finish_task(&changes);
         self.permit = None;
+        self.cleaned_at = Instant::now();
         // Once such an input is restored, the worker would write to a deleted file.
         let open_input = changes.invalidated_inputs.iter().find(|input| self.open_paths.is_writable(&input.path));
         if let Some(input) = open_input {

@@ -114,7 +114,9 @@ impl WorkerPool {
             self.stop(worker);
             return None;
         }
-        let is_prepared = worker.task_dir.as_mut().is_none_or(|task_dir| task_dir.prepare_next_task(attempt));
+        let is_prepared = worker.task_dir.as_mut().is_none_or(|task_dir| {
+            task_dir.remove_late_files(&worker.process.tree) && task_dir.prepare_next_task(attempt)
+        });
         if !is_prepared {
             self.stop(worker);
             return None;
