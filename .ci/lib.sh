@@ -70,6 +70,8 @@ install_test_programs() {
         /usr/bin/python3 -m pip download --quiet --only-binary :all: --dest "$TITAN_TEST_WHEELS" 'numpy==2.2.*'
     compgen -G "$TITAN_TEST_WHEELS/setuptools-*" >/dev/null ||
         /usr/bin/python3 -m pip download --quiet --only-binary :all: --dest "$TITAN_TEST_WHEELS" 'setuptools==80.*'
+    compgen -G "$TITAN_TEST_WHEELS/cloudpickle-*" >/dev/null ||
+        /usr/bin/python3 -m pip download --quiet --only-binary :all: --dest "$TITAN_TEST_WHEELS" 'cloudpickle==3.1.*'
     .ci/roots busybox
 }
 

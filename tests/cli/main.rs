@@ -61,6 +61,7 @@ mod displays;
 #[cfg(target_os = "linux")]
 mod examples;
 #[cfg(target_os = "linux")]
+mod executor;
 mod exit_codes;
 #[cfg(target_os = "linux")]
 mod explore;

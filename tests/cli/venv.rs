@@ -4,6 +4,7 @@
 //! The working directory is the Python project, and `../wheels` serves as the package index. Most tests depend on the
 //! package `greet`, whose command prints its name and version.
 
+mod executor;
 mod installation;
 mod per_job;
 

@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::task::Poll;
-use std::{future, io};
+use std::{future, io, thread};
 
 use titan_config::Error;
 use titan_platform::signals::is_ignored;
@@ -11,7 +11,9 @@ use titan_store::shutdown;
 use titan_store::shutdown::{ShutdownReason, ShutdownReceiver};
 use titan_system::boxed;
 use tokio::signal::unix::{Signal, SignalKind, signal};
+use tokio::sync::oneshot;
 
+use crate::output::streams::wait_until_stdout_is_closed;
 use crate::panic_hook;
 
 /// The flag that makes the signal handlers emulate the default actions. Created by [`register_handlers`].
@@ -56,6 +58,26 @@ impl SignalListener {
             }
         }));
         receiver
+    }
+
+    /// Like [`Self::into_shutdown_receiver`], but a signal cancels the batch for good, and so does a closed stdout.
+    pub(crate) fn into_cancelling_receiver(mut self) -> Result<ShutdownReceiver, Error> {
+        let (closed_sender, stdout_closed) = oneshot::channel::<()>();
+        thread::Builder::new().name("stdout".to_owned()).spawn(move || {
+            wait_until_stdout_is_closed();
+            drop(closed_sender);
+        })?;
+        let (sender, receiver) = ShutdownReceiver::channel();
+        tokio::spawn(boxed(async move {
+            // One signal may stop both Titan and the reader. A second request would cut the shutdown short.
+            let is_bug = tokio::select! {
+                reason = self.next() => reason == ShutdownReason::Bug,
+                _ = stdout_closed => false,
+            };
+            // Sending fails only if the batch has already finished.
+            let _ = sender.send(if is_bug { ShutdownReason::Bug } else { ShutdownReason::Dropped });
+        }));
+        Ok(receiver)
     }
 }
 

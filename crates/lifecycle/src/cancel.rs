@@ -19,8 +19,8 @@ use titan_launch::{LaunchContext, LaunchError, launcher_for};
 use titan_manager::journal::{JournalEntry, RecoveredState};
 use titan_manager::{BatchCompletion, FinishReason};
 use titan_proto::id::Epoch;
-use titan_spec::batch::Batch;
 use titan_spec::batch::output::{LineTag, OutputOrder, OutputSettings, TaskOutputMode, Verbosity};
+use titan_spec::batch::{Batch, Job};
 use titan_store::detached::DetachRecord;
 use titan_store::dir::{BatchDir, BatchExit, OpenedBatch};
 use titan_store::end_marker::{BatchLifecycle, EndMarker};
@@ -236,9 +236,10 @@ impl BatchHandle {
             at_ms: now_ms(),
         };
         let cancel_error = |source| LifecycleError::Cancel { batch: self.stored.id.clone(), source };
+        let is_printed = |job: &Job| job.is_command() && !job.is_embedded;
         if recovered
             .unreported_outcomes()
-            .any(|outcome| specification.batch.jobs[outcome.task.job.0 as usize].is_command())
+            .any(|outcome| is_printed(&specification.batch.jobs[outcome.task.job.0 as usize]))
         {
             directory.journal().append([JournalEntry::CancelRequested], None);
             directory.keep_unprinted_results().map_err(cancel_error)?;

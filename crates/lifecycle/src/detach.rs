@@ -77,6 +77,9 @@ impl BatchHandle {
             return Err(LifecycleError::CannotDetachFinished(self.describe_outcome(&end_marker)));
         }
         let batch = self.specification()?.batch;
+        if batch.is_embedded() {
+            return Err(LifecycleError::Embedded { operation: "detach", batch: Box::new(self.stored.clone()) });
+        }
         self.check_manager_hosts(&batch.cluster, placement)?;
         symlinks::check_detachable(&batch)?;
         describe_excluded_host(&batch.cluster).inspect(|message| self.frontend.warn(message));

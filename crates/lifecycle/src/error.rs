@@ -31,6 +31,8 @@ pub enum LifecycleError {
     ProjectDirMissing { batch: Box<StoredBatch>, command: &'static str, path: PathBuf, source: io::Error },
     #[error("cannot resume batch {}: it is detached and managed by its hosts", .0.id)]
     CannotResumeDetached(Box<StoredBatch>),
+    #[error("cannot {operation} batch {}: only the program that started it can receive its results", batch.id)]
+    Embedded { operation: &'static str, batch: Box<StoredBatch> },
     #[error("cannot add values to batch {0}: -a only applies to a batch that was interrupted while reading a pipe")]
     NoInterruptedPipe(BatchId),
     #[error("cannot use the new inputs: {0}")]
@@ -136,6 +138,12 @@ impl Diagnostic for LifecycleError {
                 batch.command("clean --discard"),
                 batch.command("resume --recover")
             ),
+            Self::Embedded { batch, .. } => {
+                format!(
+                    "run that program again; if the batch has not finished, stop it with: {}",
+                    batch.command("cancel")
+                )
+            }
             Self::NoInterruptedPipe(_) => "omit -a, or run the values as a new batch with 'titan map'".to_owned(),
             Self::CannotDetachLocalOnly(batch) => hints::run_in_background(&batch.path),
             Self::InvalidManagerHost { candidates, .. } => format!("choose from: {}", candidates.join(", ")),

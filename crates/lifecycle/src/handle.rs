@@ -137,10 +137,10 @@ impl BatchHandle {
         let _ = write!(description, ", {completed} of {total} COMPLETED");
         if failed > 0 {
             let _ = write!(description, ", {failed} FAILED");
-            if end_marker.state != BatchLifecycle::Cancelled {
+            if end_marker.state != BatchLifecycle::Cancelled && !batch.is_embedded() {
                 let _ = write!(description, " (retry with: {})", batch.resume_command(" --retry-failed"));
             }
-        } else if cancelled > 0 && end_marker.state == BatchLifecycle::Failed {
+        } else if cancelled > 0 && end_marker.state == BatchLifecycle::Failed && !batch.is_embedded() {
             let _ = write!(description, " (run the remaining tasks with: {})", batch.resume_command(" --retry-failed"));
         }
         if batch.has_unprinted_results() {

@@ -64,6 +64,9 @@ impl BatchHandle {
             RunMode::Resumed,
         );
         let OpenBatch { batch, directory, recovered, .. } = &mut open_batch;
+        if batch.is_embedded() {
+            return Err(LifecycleError::Embedded { operation: "resume", batch: Box::new(stored.clone()) });
+        }
         let counts = recovered.counts();
         let has_remaining_work = |end_marker: &EndMarker| {
             let can_retry = end_marker.state != BatchLifecycle::Cancelled && counts.completed < counts.total;
@@ -156,7 +159,7 @@ pub fn default_batch_to_resume(store: &BatchStore, retry_failed: bool) -> Option
         .list()
         .into_iter()
         .filter(|batch| is_idle(batch) && !batch.is_continued())
-        .find(|batch| EndMarker::read(&batch.path).is_none_or(has_tasks_to_retry))
+        .find(|batch| EndMarker::read(&batch.path).is_none_or(has_tasks_to_retry) && !batch.is_embedded())
 }
 
 /// Reopens the saved copy of the pipe from which the batch read its values. Does nothing if the batch had no such pipe,

@@ -24,7 +24,7 @@ pub(super) fn task_command(history: &BatchHistory, task: &TaskView<'_>) -> Optio
 
 /// Returns a shell command that reruns only this task, from any directory.
 pub(super) fn rerun_command(history: &BatchHistory, task: &TaskView<'_>) -> Option<String> {
-    let batch = history.batch.as_ref()?;
+    let batch = history.batch.as_ref().filter(|batch| !batch.is_embedded())?;
     if let Some(command) = standalone_rerun_command(batch, &history.naming.group_id(task.task).to_string()) {
         return Some(command);
     }

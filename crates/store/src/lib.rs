@@ -417,6 +417,11 @@ impl StoredBatch {
         self.path.join(dir::CONTINUED_MARKER).exists()
     }
 
+    /// Returns `true` if only the program that started the batch can receive its results, so it cannot be resumed.
+    pub fn is_embedded(&self) -> bool {
+        self.specification(&specification::reject_legacy).is_ok_and(|specification| specification.batch.is_embedded())
+    }
+
     /// Returns the command line that resumes the batch. `options` must be empty or start with a space.
     pub fn resume_command(&self, options: &str) -> String {
         self.command(&format!("resume{options}"))

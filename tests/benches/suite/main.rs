@@ -12,6 +12,7 @@
 
 mod bench_command;
 mod distance;
+mod executor;
 mod growth;
 mod inspection;
 mod latency;
@@ -34,10 +35,11 @@ use titan_bench::{format_table, measure_seconds};
 type Section = (&'static str, &'static str, fn(&mut Suite<'_>) -> io::Result<()>);
 
 /// Number of the first [`SECTIONS`] that make up docs/benchmarks.md.
-const PAGE_SECTION_COUNT: usize = 12;
+const PAGE_SECTION_COUNT: usize = 13;
 
-const SECTIONS: [Section; 18] = [
+const SECTIONS: [Section; 19] = [
     ("tasks", "Tasks", bench_command::measure_tasks),
+    ("executor", "Python executor", executor::measure),
     ("laptop", "A laptop's link", uplink::compare_with_peers),
     ("distance", "Distant hosts", distance::measure),
     ("pipelines", "Pipelines", pipelines::measure),

@@ -36,6 +36,7 @@ pub mod local_comparison;
 pub mod podman;
 pub mod program;
 pub mod project_fixtures;
+pub mod python_package;
 pub mod sandbox;
 pub mod slurm_cluster;
 pub mod test_cluster;

@@ -80,6 +80,9 @@ impl FinalReport<'_> {
             SummaryFormatter { summary: self.summary, progress, batch, mode, history }.format() + &next_steps
         };
         match self.summary.outcome {
+            // The program reports the failures of its tasks itself, and cannot resume.
+            BatchOutcome::NoWorkers if batch.is_embedded() => self.explain_no_workers(),
+            _ if batch.is_embedded() => {}
             BatchOutcome::Completed if has_no_tasks => progress.print_info("titan: nothing to do"),
             // A successful `titan map` prints only the output of its tasks.
             BatchOutcome::Completed if batch.kind == BatchKind::Command => {}
@@ -208,7 +211,7 @@ impl FinalReport<'_> {
         if let Some(requirements) = &self.run_report.unmet_requirements {
             lines.push(format!("  among the reachable hosts, {}", printable(requirements)));
         }
-        if tally.current_hosts().any(HostTally::has_lost_contact) {
+        if tally.current_hosts().any(HostTally::has_lost_contact) && !batch.is_embedded() {
             lines.push(
                 "  tasks on lost hosts keep running until the lease expires; resuming reconnects to those hosts"
                     .to_owned(),

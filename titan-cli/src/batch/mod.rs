@@ -50,7 +50,12 @@ pub(crate) fn run(mut open_batch: OpenBatch) -> Result<u8, LifecycleError> {
 }
 
 async fn run_with_presenter(open_batch: &mut OpenBatch) -> Result<u8, LifecycleError> {
-    let shutdown = SignalListener::install()?.into_shutdown_receiver();
+    let signals = SignalListener::install()?;
+    let shutdown = if open_batch.batch.is_embedded() {
+        signals.into_cancelling_receiver()?
+    } else {
+        signals.into_shutdown_receiver()
+    };
     let run = open_batch.prepare()?;
     let mut presenter = TerminalPresenter::new(&run);
     let TerminalPresenter { batch, mode, stored_batch, .. } = presenter;
@@ -115,7 +120,7 @@ impl<'a> TerminalPresenter<'a> {
         let BatchRun { handle, mode, prepared, retry_failed, .. } = run;
         let batch = prepared.batch();
         let directory = prepared.directory();
-        let progress = ProgressDisplay::new(batch, run.monitor());
+        let progress = ProgressDisplay::new(batch, directory.id().as_str(), run.monitor());
         let is_download = matches!(mode, RunMode::Download(_));
         if !is_download {
             if let Some(host_summary) = host_summary_line(batch) {

@@ -65,7 +65,7 @@ pub(super) fn print_hosts(batch: &Batch) {
 /// Prints the number and size of the input files that all tasks of a job share. With `--sync`, also lists each file
 /// that would be uploaded.
 pub(super) fn print_shared_inputs(batch: &Batch, job: &Job) -> Result<(), CliError> {
-    if CondaRequest::for_job(&batch.root, job)?.is_some() {
+    if CondaRequest::for_job(&batch.root, job)?.is_some() && !job.conda.is_empty() {
         print_stderr(&format!("  conda environment: {}", printable(&job.conda.join(" "))));
     }
     if job.has_venv {

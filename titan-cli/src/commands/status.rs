@@ -383,6 +383,7 @@ fn pending_count(view: &BatchView) -> u64 {
 fn suggested_resume_command(batch: &StoredBatch, view: &BatchView) -> Option<String> {
     match view.state {
         _ if !view.manager_hosts.is_empty() => None,
+        BatchLifecycle::Interrupted | BatchLifecycle::Failed if batch.is_embedded() => None,
         BatchLifecycle::Interrupted if view.damage.is_some() => Some(batch.resume_command(" --recover")),
         // A recovery does not reopen a finished batch.
         _ if view.damage.is_some() => None,

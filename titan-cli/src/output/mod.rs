@@ -8,4 +8,4 @@
 mod kernel_stream;
 pub(crate) mod replay;
 pub(crate) mod reporter;
-mod streams;
+pub(crate) mod streams;

@@ -14,7 +14,7 @@ use titan_engine::sinks::backlog::BacklogLimits;
 use titan_engine::sinks::print::Console;
 use titan_engine::sinks::record::TaskRecord;
 use titan_fs::error_with_path;
-use titan_lifecycle::logs::task_json::json_line;
+use titan_lifecycle::logs::task_json::{embedded_json_line, json_line};
 use titan_manager::TaskLifecycle;
 use titan_proto::capture::CaptureChannel;
 use titan_spec::batch::output::TaskOutputMode;
@@ -60,7 +60,8 @@ impl TaskReporter {
     ) -> Result<Self, titan_config::Error> {
         let output_mode = batch.output.mode.clone();
         let prints_output = batch.kind != BatchKind::Kernel && (output_mode.is_json() || !output_mode.is_muted());
-        let stdio_console = prints_output.then(|| StdioConsole::new(progress.renderer.clone())).transpose()?;
+        let create_console = || StdioConsole::new(progress.renderer.clone(), batch.is_embedded());
+        let stdio_console = prints_output.then(create_console).transpose()?;
         let console = stdio_console.map(|stdio_console| (stdio_console, backlog_limits(directory.path())));
         let preview = progress.preview_area.map(|area| (progress.renderer.clone(), area));
         Ok(Self {
@@ -89,6 +90,9 @@ impl ResultReporter for TaskReporter {
 
     fn prepare_output(&mut self, record: &TaskRecord, spool: &Spool) -> io::Result<Option<Vec<u8>>> {
         let is_not_cancelled = record.outcome.state != TaskLifecycle::Cancelled;
+        if self.output_mode == TaskOutputMode::LiveJson {
+            return Ok(Some((embedded_json_line(record, &self.batch_id) + "\n").into_bytes()));
+        }
         self.failure_examples.insert_if_new(record, spool)?;
         if self.output_mode.is_json() {
             return Ok(Some((json_line(record, &self.batch_id, spool)? + "\n").into_bytes()));

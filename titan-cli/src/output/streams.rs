@@ -95,13 +95,15 @@ pub(super) struct StdioConsole {
     renderer: RendererHandle,
     /// The channel whose last write to the terminal did not end with a newline.
     unterminated_line_channel: Option<CaptureChannel>,
+    /// Whether a closed stdout cancels the batch, so that it is not an error.
+    is_embedded: bool,
 }
 
 impl StdioConsole {
-    pub(super) fn new(renderer: RendererHandle) -> io::Result<Self> {
+    pub(super) fn new(renderer: RendererHandle, is_embedded: bool) -> io::Result<Self> {
         let stdout = OutputStream::new(io::stdout().as_fd())?;
         let stderr = OutputStream::new(io::stderr().as_fd())?;
-        Ok(Self { stdout, stderr, renderer, unterminated_line_channel: None })
+        Ok(Self { stdout, stderr, renderer, unterminated_line_channel: None, is_embedded })
     }
 
     fn stream(&self, channel: CaptureChannel) -> &OutputStream {
@@ -129,7 +131,10 @@ impl Console for StdioConsole {
             _ if background::is_ahead_of_viewer(channel, &stream.file) => Err(io::ErrorKind::WouldBlock.into()),
             _ => stream.write(bytes),
         };
-        map_write_error(channel, result, bytes.len())
+        match result {
+            Err(error) if self.is_embedded && is_disconnection(&error) => Ok(bytes.len()),
+            result => map_write_error(channel, result, bytes.len()),
+        }
     }
 
     fn wait_writable(&mut self, channel: CaptureChannel) -> BoxFuture<'static, ()> {
@@ -164,6 +169,16 @@ impl Console for StdioConsole {
     fn warn_possible_duplicate(&mut self) {
         self.renderer.print_line(REPEATED_OUTPUT_WARNING);
     }
+}
+
+fn is_disconnection(error: &io::Error) -> bool {
+    matches!(error.kind(), io::ErrorKind::BrokenPipe | io::ErrorKind::ConnectionReset)
+}
+
+/// Blocks until the reader of stdout has closed its pipe or socket. Never returns if stdout is a file.
+pub(crate) fn wait_until_stdout_is_closed() {
+    let stdout = io::stdout();
+    while poll(&mut [PollFd::new(&stdout, PollFlags::HUP)], None) == Err(rustix::io::Errno::INTR) {}
 }
 
 /// Treats a broken pipe on stderr as a successful write, and prefixes unexpected stdout errors with `stdout:`.

@@ -74,12 +74,10 @@ impl ProgressDisplay {
             }
             ManagerReport::NoHostsUp { timeout } => {
                 // The user sees a background process through `titan attach`, where Ctrl-C does not stop the batch.
-                let hint = match background::is_background_process() {
-                    true => String::new(),
-                    false => format!(
-                        "; you can also stop now, and resume later with: {}",
-                        batch_command(batch_dir, "resume")
-                    ),
+                let hint = if background::is_background_process() || self.is_embedded() {
+                    String::new()
+                } else {
+                    format!("; you can also stop now, and resume later with: {}", batch_command(batch_dir, "resume"))
                 };
                 Some(format!(
                     "no host is available; waiting up to {} (--wait-for-hosts){hint}",

@@ -6,6 +6,7 @@
 //! - [`status_line`] summarizes the progress for them.
 //! - [`bar_terminal`] keeps the bars intact when the terminal echoes a key.
 //! - [`events`] formats notifications as JSON, and [`manager_reports`] formats the manager's reports as text.
+//! - [`embedded`] selects the events for a program that embeds Titan.
 //! - [`preview`] and [`graphics`] draw a live preview of a kernel's image.
 //! - [`prompts`] pauses the display during SSH prompts.
 //! - [`failure_examples`] and [`summary`] produce the summary at the end of a batch.
@@ -15,6 +16,7 @@
 mod attached;
 mod bar_terminal;
 mod bars;
+mod embedded;
 mod events;
 pub(crate) mod failure_examples;
 mod graphics;
@@ -45,6 +47,7 @@ use titan_store::transfer_progress::{TransferProgress, describe_transfers};
 
 use crate::background;
 pub(crate) use attached::AttachedProgress;
+use embedded::CapacityEvents;
 use failure_examples::FailureExamples;
 pub(crate) use manager_reports::describe_control;
 pub(crate) use preview::PreviewArea;
@@ -95,6 +98,8 @@ pub(crate) struct ProgressDisplay {
     /// Whether every host could run the batch without this machine.
     can_detach: bool,
     next_transfer_event_at: Instant,
+    /// `None` unless the batch is embedded.
+    capacity_events: Option<CapacityEvents>,
 }
 
 /// Identifies an event that has been reported, usually so that a repeat of the event is not reported again.
@@ -134,7 +139,7 @@ enum DedupKey {
 
 impl ProgressDisplay {
     /// Starts the progress display that the batch's output settings select.
-    pub(crate) fn new(batch: &Batch, monitor: BatchMonitor) -> Self {
+    pub(crate) fn new(batch: &Batch, batch_id: &str, monitor: BatchMonitor) -> Self {
         let host_count = monitor.tally.hosts.len();
         let output = &batch.output;
         let mode = match output.progress {
@@ -174,7 +179,8 @@ impl ProgressDisplay {
                 .collect(),
             preview_area,
             next_transfer_event_at: Instant::now(),
-            can_detach: batch.cluster.hosts.iter().all(titan_control::client::can_run_detached),
+            capacity_events: CapacityEvents::new(batch, batch_id),
+            can_detach: !batch.is_embedded() && batch.cluster.hosts.iter().all(titan_control::client::can_run_detached),
             suggests_detach: mode == ProgressMode::Bar
                 && !batch.cluster.is_local()
                 && batch.cluster.hosts.iter().any(titan_control::client::can_run_detached),
@@ -185,6 +191,10 @@ impl ProgressDisplay {
     fn command_suffix(&self, task: TaskId) -> String {
         let Some(command) = self.monitor.task_names.command(task) else { return String::new() };
         format!("; command: {}", truncate_chars(&printable(&String::from_utf8_lossy(&command)), MAX_COMMAND_CHARS))
+    }
+
+    fn is_embedded(&self) -> bool {
+        self.capacity_events.is_some()
     }
 
     /// Prints a message, unless `--quiet` is set.
@@ -371,6 +381,9 @@ impl ProgressDisplay {
 impl BatchObserver for ProgressDisplay {
     fn on_notification(&mut self, notification: &Notification) {
         self.monitor.tally.on_notification(notification);
+        if self.is_embedded() && embedded::is_redundant(notification) {
+            return;
+        }
         if let Notification::DownloadCaughtUp = notification {
             self.reported_events.remove(&DedupKey::ManagersUnreachable);
         }
@@ -420,6 +433,11 @@ impl BatchObserver for ProgressDisplay {
             self.warn_about_repeated_uploads(now);
         }
         self.print_transfer_event(now);
+        if let Some(event) =
+            self.capacity_events.as_mut().and_then(|events| events.next_event(&self.monitor.tally, view.manager))
+        {
+            self.print_raw(event);
+        }
         let blocked_reason = self.monitor.tick(view);
         let BatchMonitor { tally, batch_dir, .. } = &self.monitor;
         self.renderer.tick(|| {

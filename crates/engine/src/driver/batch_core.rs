@@ -323,8 +323,7 @@ impl<'a> BatchCore<'a> {
         let is_complete = finish_reason.is_some_and(FinishReason::is_done);
         let is_interrupted = self.report.shutdown_reason.is_some()
             || !(is_complete || matches!(finish_reason, Some(FinishReason::Halted(_))));
-        let is_resumable =
-            self.delivery_error.is_some() || (is_interrupted && self.report.disposition != BatchDisposition::Cancelled);
+        let is_resumable = self.delivery_error.is_some() || (is_interrupted && !self.report.is_cancelled());
         self.sinks.enqueue(SinkCommand::Finish(FinishOptions { is_complete, is_resumable }));
         self.sinks.flush();
         let started_at = Instant::now();

@@ -27,7 +27,6 @@ use titan_proto::files::FileSetId;
 use titan_proto::id::{AttemptId, JobId, TaskId};
 use titan_proto::message::{TaskPayload, ToAgent};
 use titan_spec::batch::deferred::DeferredArray;
-use titan_spec::batch::output::TaskOutputMode;
 use titan_spec::batch::{Batch, BatchKind};
 use titan_spec::paths::DeclaredOutput;
 use titan_store::checkpoints::Checkpoints;
@@ -197,7 +196,7 @@ impl TaskStaging {
         let (staged_tx, staged_rx) = mpsc::unbounded_channel();
         Self {
             context: Arc::new(context),
-            is_line_buffered: matches!(batch.output.mode, TaskOutputMode::Lines { .. }),
+            is_line_buffered: batch.output.mode.is_live(),
             reads: ReadQueue::new(Arc::clone(directory.system()), titan_platform::machine::cores().max(1)),
             pending: BTreeMap::new(),
             staged_rx,

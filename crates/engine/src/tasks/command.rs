@@ -242,6 +242,7 @@ pub fn task_files(job: &Job, values: &[Vec<u8>], number: u64, runs_in_scratch: b
     job.checkpoint.iter().try_for_each(|checkpoint| checkpoint.expand_path(values, number).map(drop))?;
     job.check_row_paths(values, number)?;
     job.check_worker_line(values)?;
+    files.inputs.extend(job.embedded_inputs(values)?);
     for input in &job.inputs {
         match input {
             InputSpec::JobOutputs(other_job) => files.input_jobs.push(*other_job),

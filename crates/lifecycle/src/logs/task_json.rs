@@ -36,6 +36,13 @@ pub fn json_line(record: &TaskRecord, batch_id: &str, spool: &Spool) -> io::Resu
     Ok(format_line("task", object))
 }
 
+/// Returns the JSON line for a task of an embedded batch, whose program already has the task's values and output.
+pub fn embedded_json_line(record: &TaskRecord, batch_id: &str) -> String {
+    let mut object = json_object(record, batch_id);
+    object["values"] = json!([]);
+    format_line("task", object)
+}
+
 /// Returns the JSON object for a task, without its output.
 pub fn json_object(record: &TaskRecord, batch_id: &str) -> Value {
     let TaskOutcome { task, attempt, attempt_count, process, reason, .. } = &record.outcome;

@@ -1,6 +1,6 @@
 //! Read-only queries of the manager's state, for the progress display and for tests.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use titan_proto::command::AttemptLimits;
@@ -11,7 +11,7 @@ use titan_proto::time::Timestamp;
 use super::Manager;
 use super::unschedulable::format_request;
 use crate::backpressure::Backpressure;
-use crate::event::HostId;
+use crate::event::{HostId, ResourceRequest};
 use crate::explanation::Explanation;
 use crate::scheduler::Eligibility;
 use crate::state::jobs::{DependencyGate, TaskState};
@@ -403,6 +403,11 @@ impl Manager {
                 is_quarantined: self.host_health.is_quarantined(worker.host),
             }
         })
+    }
+
+    /// Returns how many tasks with this request each connected host can run at once.
+    pub fn concurrency_by_host(&self, request: &ResourceRequest) -> BTreeMap<HostId, u64> {
+        self.workers.values().map(|worker| (worker.host, worker.capacity.concurrency(request))).collect()
     }
 
     /// Returns the name of each job whose tasks have a known duration, with that duration.

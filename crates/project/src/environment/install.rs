@@ -15,7 +15,7 @@ use titan_spec::batch::Batch;
 use titan_store::dir::{BatchDir, SNAPSHOT_DIR};
 
 use super::conda::{CondaInstaller, CondaLock, PackageCache};
-use super::python::{PythonDependencies, VenvInstaller};
+use super::python::{PythonDependencies, VenvInstaller, find_pythons};
 use super::{Environment, InstallError, InstallReporter, JobEnvironments, STEP_TIMEOUT};
 
 /// A place to install environments. The nodes of a Slurm pool share a home directory, so they count as one.
@@ -36,6 +36,8 @@ struct ConnectedMachine {
     helper: HelperClient,
     /// `None` unless the machine needs a conda environment.
     platform: Option<HostPlatform>,
+    /// The major and minor versions of its own Python interpreters. Empty unless a job requires a version.
+    python_versions: Vec<[u32; 2]>,
 }
 
 /// The installers of an environment's parts.
@@ -123,20 +125,24 @@ impl JobEnvironments {
         launch_context: &LaunchContext,
         reporter: InstallReporter<'_>,
     ) -> Option<ConnectedMachine> {
-        let needs_conda =
-            self.0.iter().any(|environment| environment.conda_key.is_some() && machine.needs(environment, batch));
+        let host = machine.host.clone();
         let connect = async {
-            let mut helper = HelperClient::connect(&machine.host, launch_context).await?;
-            if !needs_conda {
-                return Ok((helper, None));
+            let helper = HelperClient::connect(&host, launch_context).await?;
+            let mut connected = ConnectedMachine { machine, helper, platform: None, python_versions: Vec::new() };
+            if batch.jobs.iter().any(|job| job.python_version.is_some()) {
+                let pythons = find_pythons(&mut connected.helper, &host, /* conda */ None).await?;
+                connected.python_versions =
+                    pythons.iter().map(|python| [python.version[0], python.version[1]]).collect();
             }
-            match helper.request(&HelperRequest::DescribePlatform, STEP_TIMEOUT).await? {
-                HelperReply::Platform(platform) => Ok((helper, Some(platform))),
-                _ => Err(HelperError::unexpected_reply()),
+            if self.0.iter().any(|environment| connected.needs_conda(environment, batch)) {
+                match connected.helper.request(&HelperRequest::DescribePlatform, STEP_TIMEOUT).await? {
+                    HelperReply::Platform(platform) => connected.platform = Some(platform),
+                    _ => return Err(HelperError::unexpected_reply()),
+                }
             }
+            Ok(connected)
         };
-        let connection = Box::pin(connect).await.inspect_err(|error| warn_unreachable(&machine.host, error, reporter));
-        connection.ok().map(|(helper, platform)| ConnectedMachine { machine, helper, platform })
+        Box::pin(connect).await.inspect_err(|error| warn_unreachable(&host, error, reporter)).ok()
     }
 
     /// Chooses the packages of each distinct conda request, for the machines that need it.
@@ -158,7 +164,7 @@ impl JobEnvironments {
         for (key, environments) in environments_by_key {
             let job = environments[0].first_job(batch);
             let hosts: Vec<(&str, &HostPlatform)> = (machines.iter())
-                .filter(|connected| environments.iter().any(|environment| connected.machine.needs(environment, batch)))
+                .filter(|connected| environments.iter().any(|environment| connected.needs_conda(environment, batch)))
                 .filter_map(|connected| Some((connected.machine.host.name.as_str(), connected.platform.as_ref()?)))
                 .collect();
             let mut installer =
@@ -174,6 +180,13 @@ impl JobEnvironments {
 }
 
 impl ConnectedMachine {
+    /// Returns `false` also if conda would only provide a version of Python that the machine has already.
+    fn needs_conda(&self, environment: &Environment, batch: &Batch) -> bool {
+        let job = environment.first_job(batch);
+        let lacks_python = job.python_version.is_some_and(|version| !self.python_versions.contains(&version));
+        (!job.conda.is_empty() || lacks_python) && self.machine.needs(environment, batch)
+    }
+
     /// Installs the environments that the machine needs. For each of the `installers`, returns the names of the hosts
     /// that cannot use its environment, with the reason.
     async fn install(
@@ -191,7 +204,9 @@ impl ConnectedMachine {
             let host_names: Vec<String> = users.iter().map(|host| host.name.clone()).collect();
             let links = EnvironmentLinks { key: environment.key(), host_names: host_names.clone() };
             let mut base = None;
-            if let Some((conda, platform)) = conda.zip(self.platform.as_ref()) {
+            if self.needs_conda(environment, batch)
+                && let Some((conda, platform)) = conda.zip(self.platform.as_ref())
+            {
                 // If there is a virtual environment, agents find the conda environment through it.
                 let links = if venv.is_some() { EnvironmentLinks::default() } else { links.clone() };
                 match conda.install(&mut self.helper, host, platform, links).await {

@@ -10,8 +10,12 @@ use titan_proto::command::CommandArg;
 use super::input::StdinSpec;
 use super::job::{Job, RunSpec, expand_command};
 
-/// Returns the command of a task, quoted for `sh`.
+/// Returns the command of a task, quoted for `sh`. A task of an embedded job has only its name, because nobody can run
+/// it by hand.
 pub fn command_line(job: &Job, values: &[Vec<u8>], number: u64) -> Vec<u8> {
+    if job.is_embedded {
+        return values.first().cloned().unwrap_or_default();
+    }
     let args: Vec<Vec<u8>> =
         expand_command(&job.run, job.interpreter.as_ref(), values, number).iter().map(CommandArg::preview).collect();
     let format_command = || match &job.run {

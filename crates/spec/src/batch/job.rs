@@ -44,6 +44,9 @@ pub struct Job {
     /// each from its stdin. Since batch format 6.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_persistent: bool,
+    /// Whether another program writes the values and reads the results (`--embedded`). Since batch format 6.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_embedded: bool,
     /// The source of each task's values, which are substituted for the placeholders in the job's templates.
     pub values: JobValues,
     /// Files that are uploaded for each task.
@@ -63,6 +66,9 @@ pub struct Job {
     /// The requirements file of that environment, instead of the project's dependency files. Since batch format 6.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub venv_file: Option<String>,
+    /// The major and minor version that the interpreter of that environment must have. Since batch format 6.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub python_version: Option<[u32; 2]>,
     /// The conda packages that tasks need, and files that list such packages. Since batch format 6.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub conda: Vec<String>,

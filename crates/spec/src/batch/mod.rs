@@ -18,6 +18,7 @@
 //! - [`lists`]: values that are read from lists while the batch runs.
 //! - [`packing`]: passing multiple values to one task.
 //! - [`persistent`]: passing tasks to a process that handles many of them.
+//! - `embedded`: a job that another program drives.
 //! - [`output`]: how task output is printed and saved.
 //! - [`host_request`]: the options that selected the batch's hosts.
 
@@ -26,6 +27,7 @@ pub mod builder;
 pub mod command_line;
 pub mod deferred;
 mod earlier_outputs;
+mod embedded;
 pub mod file_query;
 pub mod host_request;
 pub mod input;

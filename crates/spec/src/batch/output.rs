@@ -37,6 +37,9 @@ pub enum TaskOutputMode {
     /// Print a JSON object when a task finishes. `is_muted` (`--no-output`) suppresses the task's stdout and stderr,
     /// but the object is still printed.
     Json { order: OutputOrder, is_muted: bool },
+    /// Print the output of every attempt in JSON objects as it arrives, and another object when a task finishes. Since
+    /// batch format 6.
+    LiveJson,
 }
 
 /// The order in which finished tasks are reported.
@@ -106,7 +109,7 @@ impl TaskOutputMode {
 
     /// Returns `true` if output is printed while tasks are still running.
     pub fn is_live(&self) -> bool {
-        matches!(self, Self::Lines { .. })
+        matches!(self, Self::Lines { .. } | Self::LiveJson)
     }
 
     /// Returns `true` if tasks are reported in input order.
@@ -115,7 +118,7 @@ impl TaskOutputMode {
     }
 
     pub fn is_json(&self) -> bool {
-        matches!(self, Self::Json { .. })
+        matches!(self, Self::Json { .. } | Self::LiveJson)
     }
 
     /// Returns `true` if the stdout and stderr of tasks are not printed.
@@ -129,7 +132,7 @@ impl TaskOutputMode {
     pub fn tag(&self) -> &LineTag {
         match self {
             Self::Grouped { tag, .. } | Self::Lines { tag } => tag,
-            Self::Json { .. } => &LineTag::None,
+            Self::Json { .. } | Self::LiveJson => &LineTag::None,
         }
     }
 
@@ -142,6 +145,7 @@ impl TaskOutputMode {
         match self {
             Self::Grouped { destination, .. } => *destination = OutputDestination::Discard,
             Self::Json { is_muted, .. } => *is_muted = true,
+            Self::LiveJson => *self = Self::Json { order: OutputOrder::Completion, is_muted: true },
             Self::Lines { tag } => {
                 *self = Self::Grouped {
                     order: OutputOrder::Completion,
@@ -216,6 +220,7 @@ impl From<StoredOutputSettings> for OutputSettings {
         let tag =
             if stored.tags { stored.tag_pattern.map_or(LineTag::Values, LineTag::Template) } else { LineTag::None };
         let mode = match stored.stdout_directory {
+            _ if stored.json_tasks && stored.is_live => TaskOutputMode::LiveJson,
             _ if stored.json_tasks => TaskOutputMode::Json { order, is_muted: stored.is_mute },
             _ if stored.is_mute => TaskOutputMode::Grouped { order, tag, destination: OutputDestination::Discard },
             _ if stored.is_live => TaskOutputMode::Lines { tag },

@@ -11,7 +11,7 @@ use titan_manager::journal::{
 use titan_proto::command::ProcessExit;
 use titan_proto::failure::FailureReason;
 use titan_proto::id::TaskId;
-use titan_spec::batch::JobValues;
+use titan_spec::batch::{Job, JobValues};
 
 use super::BatchHistory;
 use super::attempts::{AttemptIndex, AttemptRecord, AttemptStatus};
@@ -123,7 +123,10 @@ impl<'a> TaskView<'a> {
                 row.into_iter().flatten().map(|value| Cow::Borrowed(&value[..])).collect()
             }
             Some(JobValues::OnHost(host)) => vec![host.as_bytes().into()],
-            _ => self.history.tasks.values(self.task).map(Cow::Borrowed).collect(),
+            _ => {
+                let max_values = self.history.job(self.task.job).map_or(usize::MAX, Job::max_displayed_values);
+                self.history.tasks.values(self.task).take(max_values).map(Cow::Borrowed).collect()
+            }
         }
     }
 

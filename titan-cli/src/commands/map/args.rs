@@ -264,6 +264,14 @@ pub(crate) struct ProcessOptions {
     /// writes the task's exit code back to that descriptor, as in: echo $? >&0
     #[arg(long)]
     pub(crate) persistent: bool,
+    /// Run persistent workers for a program that writes tasks to stdin and reads JSON from stdout, as the Python
+    /// executor does. Closing stdout cancels the batch
+    #[arg(
+        long,
+        requires = "persistent",
+        conflicts_with_all = ["detach", "json", "keep_order", "line_buffer", "no_output", "tag", "tagstring", "to_files"]
+    )]
+    pub(crate) embedded: bool,
     /// Set an environment variable for tasks; NAME alone copies the local value
     #[arg(long, value_name = "NAME[=VALUE]")]
     pub(crate) env: Vec<OsString>,
@@ -275,6 +283,9 @@ pub(crate) struct ProcessOptions {
     #[arg(long, value_name = "FILE", num_args = 0..=1, require_equals = true)]
     #[expect(clippy::option_option, reason = "clap's type for an option whose value is optional")]
     pub(crate) venv: Option<Option<String>>,
+    /// Python version for --venv, such as 3.12; a host that lacks it gets it as with --conda
+    #[arg(long, value_name = "VERSION", requires = "venv", value_parser = parse_python_version)]
+    pub(crate) python: Option<[u32; 2]>,
     /// Install a conda package such as ffmpeg=7 on the hosts, or the packages in a file such as environment.yml;
     /// requires micromamba on this machine. Can be repeated
     #[arg(long, value_name = "PACKAGE")]
@@ -376,4 +387,9 @@ pub(crate) struct PrintingOptions {
     /// Print each task's shell command without running it
     #[arg(long, alias = "dryrun")]
     pub(crate) dry_run: bool,
+}
+
+fn parse_python_version(text: &str) -> Result<[u32; 2], &'static str> {
+    let minor = text.strip_prefix("3.").and_then(|minor| minor.parse().ok());
+    minor.map(|minor| [3, minor]).ok_or("expected a version of Python 3 without a patch number, such as 3.12")
 }

@@ -64,6 +64,8 @@ pub(crate) fn build(
         },
         interpreter: values.interpreter.clone(),
         is_persistent: process.persistent,
+        is_embedded: process.embedded,
+        python_version: process.python,
         stdin: match &process.stdin {
             None => chunk_stdin.unwrap_or_default(),
             Some(stdin) if stdin == "-" => StdinSpec::Saved,

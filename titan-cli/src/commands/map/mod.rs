@@ -204,7 +204,9 @@ fn task_output_mode(args: &MapArgs, tag_template: Option<Template>) -> TaskOutpu
     let has_tag = printing.tag || args.process.each_host;
     let tag = tag_template.map_or(if has_tag { LineTag::Values } else { LineTag::None }, LineTag::Template);
     // Clap rejects any combination of these options, except `--json` with `--no-output`.
-    if args.common.reporting.json {
+    if args.process.embedded {
+        TaskOutputMode::LiveJson
+    } else if args.common.reporting.json {
         TaskOutputMode::Json { order, is_muted: printing.no_output }
     } else if printing.line_buffer {
         TaskOutputMode::Lines { tag }

@@ -5,8 +5,10 @@
 //! result store.
 //!
 //! - `source`: converts a stored result into the bytes to print.
+//! - `json_output`: wraps output in JSON objects for `--embedded`.
 //! - `tagger`: prefixes each line for `--tag`.
 
+mod json_output;
 mod source;
 mod tagger;
 #[cfg(test)]
@@ -145,7 +147,8 @@ impl OutputPrinter {
         cursor.map(|cursor| Duration::from_millis(cursor.ended_at_ms))
     }
 
-    /// Starts printing a finished task. `stdout_override` replaces its stdout or, in JSON mode, all of its output.
+    /// Starts printing a finished task. `stdout_override` replaces its stdout or, in JSON mode, all of its output. If JSON
+    /// is printed live, it follows the output instead.
     pub(super) fn start_task(&mut self, record: &TaskRecord, stdout_override: Option<Vec<u8>>) -> io::Result<()> {
         let TaskOutcome { task, attempt, state, .. } = record.outcome;
         // A new manager cancels the task again, but its cancellation must be printed only once.
@@ -166,8 +169,12 @@ impl OutputPrinter {
             }
         };
         self.followed_attempts.retain(|_, other| other.result_id.is_some_and(|id| id.0 != task));
-        stdout_override.into_iter().for_each(|line| source.push(STDOUT, line));
-        if !self.mode.is_json() {
+        if self.mode == TaskOutputMode::LiveJson {
+            source.last_line = stdout_override;
+        } else if let Some(line) = stdout_override {
+            source.push(STDOUT, line);
+        }
+        if self.is_live() || !self.mode.is_json() {
             source.update(record.open_result(&self.spool)?)?;
         }
         source.is_complete = true;
@@ -235,9 +242,12 @@ impl OutputPrinter {
         finished_at_ms: u64,
     ) -> io::Result<PrintSource> {
         let cursor = result_id.map(|id| self.cursors.reserve(id, finished_at_ms)).transpose()?.unwrap_or_default();
-        let layout = match self.is_live() {
-            true => PrintLayout::Lines { incomplete_lines: Default::default() },
-            false => PrintLayout::Grouped { stream: first_stream, has_stderr: false },
+        let layout = match self.mode {
+            TaskOutputMode::LiveJson => PrintLayout::Json,
+            TaskOutputMode::Lines { .. } => PrintLayout::Lines { incomplete_lines: Default::default() },
+            TaskOutputMode::Grouped { .. } | TaskOutputMode::Json { .. } => {
+                PrintLayout::Grouped { stream: first_stream, has_stderr: false }
+            }
         };
         Ok(PrintSource::new(result_id, layout, tagger, cursor.printed_bytes))
     }

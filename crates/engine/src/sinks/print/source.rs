@@ -15,6 +15,7 @@ use titan_proto::capture::{CaptureChannel, HEADER_BYTES, InvalidRecord, MAX_RECO
 use titan_store::cursors::ResultId;
 use titan_store::spool::StoredResult;
 
+use super::json_output::format_output;
 use super::tagger::LineTagger;
 
 /// The channels that are printed. All per-stream arrays in this module use the same indexes.
@@ -43,6 +44,9 @@ pub(super) enum PrintLayout {
     Grouped { stream: usize, has_stderr: bool },
     /// Complete lines as they arrive. Each stream's last line is buffered until its newline arrives.
     Lines { incomplete_lines: [Vec<u8>; 2] },
+    /// Both streams as they arrive, in JSON objects on stdout. The objects depend on timing, so no later process can
+    /// continue them.
+    Json,
 }
 
 /// The printable output of one attempt.
@@ -52,6 +56,8 @@ pub(super) struct PrintSource {
     /// False while the attempt may write more.
     pub(super) is_complete: bool,
     pub(super) segments: VecDeque<PrintSegment>,
+    /// What to print on stdout after the attempt's complete output.
+    pub(super) last_line: Option<Vec<u8>>,
     result: Option<StoredResult>,
     /// The byte range of the result that has not been read yet. It starts at a record boundary.
     unread_range: Range<u64>,
@@ -77,6 +83,7 @@ impl PrintSource {
             result_id,
             is_complete: false,
             segments,
+            last_line: None,
             result: None,
             unread_range: 0..0,
             has_reached_files: false,
@@ -144,6 +151,9 @@ impl PrintSource {
             }
             _ => {}
         }
+        if let Some(line) = self.last_line.take() {
+            self.push(STDOUT, line);
+        }
         Ok(!self.segments.is_empty())
     }
 
@@ -189,6 +199,12 @@ impl PrintSource {
                 PrintLayout::Lines { incomplete_lines } => {
                     let lines = take_complete_lines(&mut incomplete_lines[output_stream], &bytes);
                     self.push(output_stream, lines);
+                }
+                PrintLayout::Json => {
+                    // Nobody waits for the output of a cancelled task, which has no result ID.
+                    if let Some((task, Some(attempt))) = self.result_id {
+                        self.push(STDOUT, format_output(task, attempt, STREAMS[output_stream], &bytes));
+                    }
                 }
             }
         }

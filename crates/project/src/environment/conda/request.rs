@@ -37,9 +37,9 @@ pub struct CondaRequest {
 }
 
 impl CondaRequest {
-    /// Returns `None` if the job has no conda environment.
+    /// Returns `None` if the job has no conda environment, and no host can need one for the job's Python version.
     pub fn for_job(project_root: &Path, job: &Job) -> Result<Option<Self>, Error> {
-        if job.conda.is_empty() {
+        if job.conda.is_empty() && job.python_version.is_none() {
             return Ok(None);
         }
         let mut request = Self { cuda_version: std::env::var(CUDA_VARIABLE).unwrap_or_default(), ..Self::default() };
@@ -57,6 +57,9 @@ impl CondaRequest {
             return Err(Error::usage(format!(
                 "an {EXPLICIT_MARKER} file cannot be combined with other conda packages"
             )));
+        }
+        if request.explicit_urls.is_empty() {
+            request.specs.extend(python_spec(job));
         }
         if request.channels.is_empty() {
             request.channels.push(DEFAULT_CHANNEL.to_owned());
@@ -104,6 +107,11 @@ impl CondaRequest {
         self.variables.append(&mut file.variables);
         Ok(())
     }
+}
+
+/// Returns the package of the interpreter that the job requires, if any.
+pub(super) fn python_spec(job: &Job) -> Option<String> {
+    job.python_version.map(|[major, minor]| format!("python={major}.{minor}"))
 }
 
 fn read_text(path: &Path) -> Result<String, Error> {

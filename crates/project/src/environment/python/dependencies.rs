@@ -67,6 +67,8 @@ pub struct PythonDependencies {
     pub(super) may_have_local_packages: bool,
     /// Whether the job has a conda environment too.
     has_conda: bool,
+    /// Whether the requirements file describes an existing installation, whose versions apply even if they conflict.
+    pub(super) may_override_requirements: bool,
     requires_python: Option<VersionSpecifiers>,
     /// The name of the file that `requires_python` comes from.
     requires_python_source: &'static str,
@@ -89,7 +91,19 @@ impl PythonDependencies {
             None => Self::read_project(&project_root)?,
         };
         dependencies.has_conda = !job.conda.is_empty();
+        dependencies.may_override_requirements = job.is_embedded && job.venv_file.is_some();
+        if let Some(version) = job.python_version {
+            dependencies.require_version(version)?;
+        }
         Ok(dependencies)
+    }
+
+    /// Replaces the project's own requirement and preference.
+    fn require_version(&mut self, [major, minor]: [u32; 2]) -> Result<(), Error> {
+        self.requires_python_source = "the batch";
+        self.requires_python = parse_requires_python(Some(&format!("=={major}.{minor}.*")), "--python")?;
+        self.pinned_version = vec![major, minor];
+        Ok(())
     }
 
     /// Takes the packages from the named file alone. The project still decides the version of Python.
@@ -218,6 +232,7 @@ impl PythonDependencies {
             dependency_dir: dependency_dir.to_owned(),
             uv_input_files: input_files.into_iter().map(str::to_owned).collect(),
             has_conda: false,
+            may_override_requirements: false,
             may_have_local_packages: is_installable_package
                 || legacy_key_files.may_refer_to_package_dirs
                 || additional_files.may_refer_to_package_dirs

@@ -128,12 +128,7 @@ impl<'a> VenvInstaller<'a> {
         conda: Option<BlobId>,
         links: EnvironmentLinks,
     ) -> Result<(), InstallError> {
-        let HelperReply::Pythons(pythons) =
-            helper.request(&HelperRequest::FindPythons { setup: host.setup.clone(), conda }, STEP_TIMEOUT).await?
-        else {
-            return Err(HelperError::unexpected_reply().into());
-        };
-        let python = self.dependencies.choose_interpreter(&pythons)?;
+        let python = self.dependencies.choose_interpreter(&find_pythons(helper, host, conda).await?)?;
         if let Some(warning) = self.dependencies.version_warning(&python) {
             (self.reporter.warn)(&format!("{}: {warning}", host.name));
         }
@@ -196,6 +191,18 @@ impl<'a> VenvInstaller<'a> {
             Ok(_) => {}
         }
         Ok(())
+    }
+}
+
+/// Lists the host's interpreters, or only that of the conda environment with the ID `conda`.
+pub(super) async fn find_pythons(
+    helper: &mut HelperClient,
+    host: &Host,
+    conda: Option<BlobId>,
+) -> Result<Vec<Python>, HelperError> {
+    match helper.request(&HelperRequest::FindPythons { setup: host.setup.clone(), conda }, STEP_TIMEOUT).await? {
+        HelperReply::Pythons(pythons) => Ok(pythons),
+        _ => Err(HelperError::unexpected_reply()),
     }
 }
 

@@ -67,10 +67,17 @@ async fn resolve_with_fallbacks(context: &BuildContext<'_>) -> Result<Resolution
     {
         return parse_resolution(context, &stdout).await;
     }
-    let error = match command.run_with_backend_fallback().await {
+    let error = match command.clone().run_with_backend_fallback().await {
         Ok(stdout) => return parse_resolution(context, &stdout).await,
         Err(error) => error,
     };
+    // pip installs versions that conflict, whereas uv refuses them.
+    if dependencies.may_override_requirements
+        && let Ok(stdout) = command.arg("--overrides").arg(dependencies.main_file_name()).run().await
+    {
+        (context.warn)(&format!("the versions in {} conflict; using them anyway", dependencies.main_file_name()));
+        return parse_resolution(context, &stdout).await;
+    }
     // Build backends need not implement the `build_editable` hook.
     if error.problem.contains("build_editable")
         && let Ok(stdout) = resolve_all_command(context, NON_EDITABLE_REQUIREMENT)?.run_with_backend_fallback().await
