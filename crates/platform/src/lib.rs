@@ -4,8 +4,8 @@
 //! needs none of these and gives weaker guarantees. It is used on macOS, and on Linux with the `portable` feature.
 //!
 //! # Layout
-//! - Per implementation: [`cgroup`], [`cores`], [`executable`], [`fs`], [`tree`], and parts of [`machine`], [`spawn`]
-//!   and [`network`].
+//! - Per implementation: [`cgroup`], [`cores`], [`executable`], [`fs`], [`tree`], [`watch`], and parts of [`machine`],
+//!   [`spawn`] and [`network`].
 //! - Shared: [`child_exit`], [`descriptors`], [`directories`], [`errors`], [`fd_limit`], [`process_ids`],
 //!   [`programs`], [`signals`], [`sync`], [`timestamps`].
 
@@ -30,7 +30,7 @@ pub mod sync;
 mod tests;
 pub mod timestamps;
 
-pub use os::{cgroup, cores, executable, fs, tree};
+pub use os::{cgroup, cores, executable, fs, tree, watch};
 
 /// File names of a library bundle: a directory next to a program that contains its dynamic loader and shared libraries.
 pub mod bundle {
@@ -91,6 +91,17 @@ pub enum FileAccess {
     Read,
     Write,
     ReadWrite,
+}
+
+/// What has happened in watched directories.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum DirectoryActivity {
+    /// Nothing, or directories were read.
+    None,
+    /// A file was opened, but nothing has changed.
+    Opened,
+    /// Anything else.
+    Changed,
 }
 
 /// The resources that running processes have used so far.

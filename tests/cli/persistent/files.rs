@@ -277,3 +277,40 @@ fn what_an_idle_worker_writes_does_not_reach_the_next_task() {
         assert_eq!(fetch(env, 1, "late"), "late\n");
     });
 }
+
+#[test]
+fn every_kind_of_change_is_found_after_tasks_that_changed_nothing() {
+    if !titan_prerequisites::require_programs(&["python3"]) {
+        return;
+    }
+    // The mapping outlives its descriptor, which Python's own `mmap` would keep open.
+    let script = r#"
+import ctypes, os
+libc = ctypes.CDLL(None)
+libc.mmap.restype = ctypes.c_void_p
+for line in open(0):
+    exec(line)
+    os.write(0, b"0\n")
+"#;
+    let changes = [
+        "open('dir/sub/new', 'w').write('1')",
+        "open('dir/sub/edited', 'r+').write('2')",
+        "os.chmod('dir/sub/script', 0o755)",
+        "os.remove('dir/sub/removed')",
+        "print(open('dir/sub/edited').read(), os.path.exists('dir/sub/removed'), os.path.exists('dir/sub/new'))",
+        "fd = os.open('dir/sub/mapped', os.O_RDWR); address = libc.mmap(None, 1, 3, 1, fd, 0); os.close(fd)",
+        "ctypes.memmove(address, b'3', 1); libc.munmap(ctypes.c_void_p(address), 1)",
+    ];
+    on_local_and_remote_host(|env, host_options| {
+        for name in ["edited", "script", "removed", "mapped"] {
+            env.write(&format!("dir/sub/{name}"), "0");
+        }
+        env.write("worker.py", script);
+        env.write("../tasks", changes.map(|change| format!("pass\npass\npass\npass\n{change}\n")).concat());
+        let output =
+            env.run_sh(&format!("$titan map --persistent --sync {host_options} -a ../tasks python3 worker.py"));
+        assert_eq!(output.assert_exit_code(0).stdout_text(), "0 True False\n");
+        assert_eq!(["new", "edited", "mapped"].map(|name| env.read_text(&format!("dir/sub/{name}"))), ["1", "2", "3"]);
+        env.run_sh("test -x dir/sub/script").assert_exit_code(0);
+    });
+}

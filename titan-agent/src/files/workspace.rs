@@ -13,6 +13,7 @@
 //! - The file was copied in the same clock tick in which the task started.
 
 mod scan;
+mod watched_listing;
 mod worker_files;
 
 use std::collections::{BTreeSet, HashMap};
@@ -36,6 +37,7 @@ use super::materialize::{self, MaterializeError};
 use super::stamp::{FileTime, MetadataStamp, hash_path, stamp_of};
 use super::start_marker;
 pub(crate) use scan::WorkspaceChanges;
+use watched_listing::WatchedListing;
 pub(crate) use worker_files::OpenPaths;
 use worker_files::WorkerFile;
 
@@ -69,6 +71,8 @@ pub(crate) struct TaskWorkspace {
     /// file whose ctime is at or after this time can be modified without changing its stamp, so the scan must hash it.
     /// `None` while no task runs.
     min_inconclusive_ctime: Option<FileTime>,
+    /// `None` unless a persistent worker uses the directory.
+    watched_listing: Option<WatchedListing>,
 }
 
 impl TaskWorkspace {
@@ -91,6 +95,7 @@ impl TaskWorkspace {
             worker_files: HashMap::new(),
             inherited_caches: Vec::new(),
             min_inconclusive_ctime: None,
+            watched_listing: None,
         }
     }
 

@@ -1,8 +1,11 @@
 //! Shows what the running processes of a task do, using `/proc`. A process that exits during a query is left out.
 
+use std::ffi::OsStr;
 use std::fs;
 use std::io;
+use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
+use std::path::Path;
 use std::time::Duration;
 
 use rustix::process::Pid;
@@ -35,6 +38,26 @@ impl ProcessTree {
             }
         }
         Ok(files)
+    }
+
+    /// Returns true if the processes may change a file below `dir` through a shared mapping, now or without opening it
+    /// again. `dir` must be free of symlinks.
+    pub fn can_map_files_in(&self, dir: &Path) -> bool {
+        let is_mappable = |file: &OpenFile| file.access == FileAccess::ReadWrite && file.path.starts_with(dir);
+        // A line has the addresses, the permissions, three more fields, and the path.
+        let is_writable_mapping = |line: &[u8]| {
+            let permissions = line.split(|byte| *byte == b' ').nth(1).unwrap_or_default();
+            let path =
+                line.iter().position(|byte| *byte == b'/').map(|start| Path::new(OsStr::from_bytes(&line[start..])));
+            matches!(permissions, [_, b'w', _, b's']) && path.is_some_and(|path| path.starts_with(dir))
+        };
+        let has_mapping = |pid: Pid| match fs::read(format!("/proc/{pid}/maps")) {
+            Ok(maps) => maps.split(|byte| *byte == b'\n').any(is_writable_mapping),
+            Err(_) => true,
+        };
+        // A process closes the descriptor only after it has created the mapping.
+        self.open_files().map_or(true, |files| files.iter().any(is_mappable))
+            || self.members().into_iter().any(has_mapping)
     }
 
     /// Returns the IDs of all threads.

@@ -12,6 +12,7 @@ pub(crate) mod network;
 pub(crate) mod spawn;
 mod tag;
 pub mod tree;
+pub mod watch;
 
 pub(crate) mod descriptors {
     /// Marks all descriptors except stdin, stdout and stderr as close-on-exec.

@@ -55,6 +55,31 @@ pub mod cgroup {
     pub fn clean_up(_agent_id: &str) {}
 }
 
+/// An uninhabited stand-in for the watcher. Without one, the agent scans a directory after every task.
+#[expect(missing_docs, reason = "see the Linux implementation")]
+pub mod watch {
+    use std::path::Path;
+
+    use crate::DirectoryActivity;
+
+    #[derive(Debug)]
+    pub enum DirectoryWatcher {}
+
+    impl DirectoryWatcher {
+        pub fn new() -> Option<Self> {
+            None
+        }
+
+        pub fn add(&self, _dir: &Path) -> bool {
+            match *self {}
+        }
+
+        pub fn take_activity(&self) -> DirectoryActivity {
+            match *self {}
+        }
+    }
+}
+
 /// A no-op stand-in for core pinning. The manager still accounts for cores, but the kernel chooses where tasks run.
 #[expect(missing_docs, reason = "see the Linux implementation")]
 pub mod cores {

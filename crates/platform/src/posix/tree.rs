@@ -88,6 +88,11 @@ impl ProcessTree {
         ProcessUsage::default()
     }
 
+    /// Returns true, because POSIX does not show a process's mappings.
+    pub fn can_map_files_in(&self, _dir: &std::path::Path) -> bool {
+        true
+    }
+
     /// Returns false, because POSIX does not show what a process waits for.
     pub fn is_reading_stdin(&self, _socket_inode: u64) -> bool {
         false

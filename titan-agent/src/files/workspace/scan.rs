@@ -4,13 +4,15 @@ use std::collections::HashSet;
 use std::fs::{self, Metadata, Permissions};
 use std::io;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
+use std::path::Path;
 
 use titan_fs::{UMASK, as_path, cache};
 use titan_proto::files::{FileEntry, FileEntryKind};
 
+use super::watched_listing::WatchedListing;
 use super::{IMPLIED_DIR_STAMP, TaskWorkspace};
 use crate::files::changes::{BuildCacheRoots, ChangeCollector, FileChange, is_disposable};
-use crate::files::stamp::{MetadataStamp, hash_path, stamp_of};
+use crate::files::stamp::{FileTime, MetadataStamp, hash_path, stamp_of};
 use crate::files::walk::walk;
 
 /// The changes that [`TaskWorkspace::scan`] found.
@@ -39,10 +41,14 @@ impl WorkspaceChanges {
 
 impl TaskWorkspace {
     /// Returns true if the copy of `entry` is unchanged since `original_stamp` was recorded.
-    fn is_intact(&self, entry: &FileEntry, original_stamp: MetadataStamp, metadata: &Metadata) -> bool {
-        let is_stamp_conclusive = self
-            .min_inconclusive_ctime
-            .is_none_or(|min_inconclusive_ctime| original_stamp.ctime < min_inconclusive_ctime);
+    fn is_intact(
+        &self,
+        entry: &FileEntry,
+        original_stamp: MetadataStamp,
+        metadata: &Metadata,
+        min_inconclusive_ctime: Option<FileTime>,
+    ) -> bool {
+        let is_stamp_conclusive = min_inconclusive_ctime.is_none_or(|min_ctime| original_stamp.ctime < min_ctime);
         match &entry.kind {
             FileEntryKind::Directory => metadata.is_dir(),
             _ if stamp_of(metadata) != original_stamp => false,
@@ -56,6 +62,14 @@ impl TaskWorkspace {
         }
     }
 
+    /// Lets the next scan reuse the previous one's listing, if a persistent worker has changed nothing since.
+    /// `can_map_files_in` tells whether the worker may write to the files of a directory through a mapping.
+    pub(crate) fn check_for_activity(&mut self, can_map_files_in: impl FnOnce(&Path) -> bool) {
+        if let Some(listing) = &mut self.watched_listing {
+            listing.confirm(|| fs::canonicalize(&self.path).map_or(true, |root| can_map_files_in(&root)));
+        }
+    }
+
     /// Finds the changes that were made after the inputs were added, and marks the shared inputs that must be copied
     /// again.
     pub(crate) fn scan(&mut self) -> WorkspaceChanges {
@@ -66,16 +80,20 @@ impl TaskWorkspace {
         let mut invalidated_inputs = Vec::new();
         let mut modes_to_restore = Vec::new();
         let mut cursor = 0;
-        walk(&self.path, |rel_path, metadata| {
+        let watched_listing = self.watched_listing.take();
+        // The previous scan has compared the hashes, and nothing has happened since.
+        let is_unchanged = watched_listing.as_ref().is_some_and(WatchedListing::is_confirmed);
+        let min_inconclusive_ctime = if is_unchanged { None } else { self.min_inconclusive_ctime };
+        let visit = |rel_path: &[u8], metadata: &Metadata| {
             let index = self.next_shared_index(rel_path, &mut cursor);
-            let intact_task_input = self
-                .task_inputs
-                .get(rel_path)
-                .filter(|(entry, original_stamp)| self.is_intact(entry, *original_stamp, metadata));
+            let intact_task_input = self.task_inputs.get(rel_path).filter(|(entry, original_stamp)| {
+                self.is_intact(entry, *original_stamp, metadata, min_inconclusive_ctime)
+            });
             intact_task_input_paths.extend(intact_task_input.map(|(entry, _)| &entry.path));
             let intact_shared_index = index.filter(|index| {
-                self.shared_stamps[*index]
-                    .is_some_and(|original_stamp| self.is_intact(&self.shared_inputs[*index], original_stamp, metadata))
+                self.shared_stamps[*index].is_some_and(|original_stamp| {
+                    self.is_intact(&self.shared_inputs[*index], original_stamp, metadata, min_inconclusive_ctime)
+                })
             });
             let has_new_mode = |input: &FileEntry| metadata.is_dir() && (input.mode ^ metadata.mode()) & 0o777 != 0;
             let has_new_mtime = |original_stamp: MetadataStamp| {
@@ -115,7 +133,13 @@ impl TaskWorkspace {
             } else if intact_task_input.is_none() {
                 collector.add(rel_path, metadata);
             }
-        });
+        };
+        let watched_listing = if let Some(listing) = watched_listing {
+            listing.walk(&self.path, visit)
+        } else {
+            walk(&self.path, visit);
+            None
+        };
         for database in collector.add_logged_databases() {
             intact_task_input_paths.remove(&database);
             if let Some(index) = self.shared_index(&database) {
@@ -133,6 +157,7 @@ impl TaskWorkspace {
             // directory's metadata.
             original_stamp.take_if(|original_stamp| Some(*original_stamp) != current_stamp);
         }
+        self.watched_listing = watched_listing;
         let (mut writes, cache_roots) = collector.finish();
         let worker_files = self.extract_worker_files(&mut writes);
         WorkspaceChanges { writes, worker_files, invalidated_inputs, cache_roots, paths_to_delete, modes_to_restore }
@@ -145,6 +170,7 @@ impl TaskWorkspace {
         self.reusable_inputs.clear();
         self.worker_files.clear();
         self.min_inconclusive_ctime = None;
+        self.watched_listing = None;
         self.revert(changes)
     }
 
@@ -154,8 +180,10 @@ impl TaskWorkspace {
         let set_mode = |rel_path: &[u8], mode| {
             fs::set_permissions(self.path.join(as_path(rel_path)), Permissions::from_mode(mode)).is_ok()
         };
-        let are_modes_restored =
-            set_mode(b"", 0o700) && changes.modes_to_restore.iter().all(|(rel_path, mode)| set_mode(rel_path, *mode));
+        // Even setting the same mode would count as a change in the watched listing.
+        let has_original_mode = self.path.metadata().is_ok_and(|root| root.mode() & 0o7777 == 0o700);
+        let are_modes_restored = (has_original_mode || set_mode(b"", 0o700))
+            && changes.modes_to_restore.iter().all(|(rel_path, mode)| set_mode(rel_path, *mode));
         let mut are_all_removed = true;
         for rel_path in &changes.paths_to_delete {
             if !self.task_inputs.contains_key(rel_path) && !self.is_worker_file(rel_path) {

@@ -19,6 +19,7 @@ use titan_fs::{UMASK, as_path};
 use titan_platform::{FileAccess, OpenFile};
 use titan_proto::files::{FileEntry, FileEntryKind, parent_dirs};
 
+use super::watched_listing::WatchedListing;
 use super::{TaskWorkspace, WorkspaceChanges};
 use crate::files::changes::{ChangeRole, FileChange};
 use crate::files::retained::AttemptKey;
@@ -133,6 +134,7 @@ impl TaskWorkspace {
 
     /// Makes the changes so far the worker's own. Call this when it waits for its first task.
     pub(crate) fn adopt_start_files(&mut self, open_paths: &OpenPaths) {
+        self.watched_listing = WatchedListing::new();
         let had_stamps: Vec<bool> = self.shared_stamps.iter().map(Option::is_some).collect();
         let changes = self.scan();
         // The scan has cleared the stamps of the directories that have changed. Those changes are not the task's.

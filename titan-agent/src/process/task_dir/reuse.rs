@@ -30,6 +30,9 @@ impl TaskDirectory {
     pub(in crate::process) fn scan_with_open_files(&mut self, worker: &TaskProcessTree) {
         let has_new_parent_entries =
             outside_files(self.path()).iter().any(|entry| !self.start_parent_entries.contains(entry));
+        if self.changes.is_none() {
+            self.workspace.check_for_activity(|dir| worker.processes.can_map_files_in(dir));
+        }
         let (workspace, changes, _) = self.scan_changes();
         self.open_paths = if has_new_parent_entries || workspace.depends_on_open_files(changes) {
             self.find_open_paths(worker)
