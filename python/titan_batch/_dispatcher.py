@@ -212,7 +212,7 @@ class Dispatcher:
     def _receive(self) -> None:
         try:
             for record in self._process.read_results():
-                if record["type"] == "output":
+                if record["type"] == "chunk":
                     self._on_output(record)
                 elif record["type"] == "task":
                     self._on_task_finished(record)

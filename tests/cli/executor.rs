@@ -6,17 +6,20 @@ use std::process::{Child, ChildStdout, Stdio};
 use rustix::process::Signal;
 use serde_json::Value;
 use titan_tests::python_package::{activation_script, checkout_dir};
+use titan_tests::test_env::TestEnv;
 use titan_tests::test_env::contract::JsonContract;
 use titan_tests::test_env::process::send_signal;
-use titan_tests::test_env::TestEnv;
 
 /// Runs a file of `tests/python` as the main module, as a user's script is run.
 fn run_python_tests(file_name: &str) {
     let Some(activate) = activation_script() else { return };
     let env = TestEnv::new();
     let source_dir = checkout_dir().join("tests/python");
-    env.run_sh(&format!("{activate}; cp '{0}/{file_name}' '{0}/support.py' . && python3 {file_name}", source_dir.display()))
-        .assert_exit_code(0);
+    env.run_sh(&format!(
+        "{activate}; cp '{0}/{file_name}' '{0}/support.py' . && python3 {file_name}",
+        source_dir.display()
+    ))
+    .assert_exit_code(0);
     env.wait_for_cleanup();
 }
 
@@ -55,7 +58,7 @@ fn start_embedded_batch(env: &TestEnv) -> (Child, BufReader<ChildStdout>) {
     let mut line = String::new();
     stdout.read_line(&mut line).unwrap();
     let output: Value = serde_json::from_str(&line).unwrap();
-    assert_eq!((&output["type"], &output["data"]), (&"output".into(), &"started\n".into()));
+    assert_eq!((&output["type"], &output["data"]), (&"chunk".into(), &"started\n".into()));
     (titan, stdout)
 }
 
@@ -90,11 +93,14 @@ fn signal_cancels_embedded_batch() {
 fn embedded_task_gets_its_files_and_shows_only_its_name() {
     let env = TestEnv::new();
     env.write("a", "from a\n");
-    env.write("worker", r#"while read -r name data files; do cat $files </dev/null; printf '\377' >&2; echo $data >&0; done"#);
+    env.write(
+        "worker",
+        r#"while read -r name data files; do cat $files </dev/null; printf '\377' >&2; echo $data >&0; done"#,
+    );
     let script = "printf 'first,0,a\\nsecond,3\\n' | $titan map --local -j1 --persistent --embedded -C , --base worker sh worker";
     let output = env.run_sh(script).assert_exit_code(1);
-    assert_eq!(output.stderr, "");
-    let objects = output.json_lines();
+    let mut objects = output.json_lines();
+    objects.extend(output.stderr.lines().map(|line| serde_json::from_str::<Value>(line).unwrap()));
     let contract = JsonContract::load();
     for object in &objects {
         contract.assert_conforms(object);
@@ -106,6 +112,7 @@ fn embedded_task_gets_its_files_and_shows_only_its_name() {
     assert!(events_of(0).contains(&r#""from a\n""#.to_owned()));
     assert_eq!(events_of(0).last().unwrap(), r#""COMPLETED""#);
     assert_eq!(events_of(1), [r#"{"base64":"/w=="}"#, r#""FAILED""#]);
-    let listed_values: Vec<_> = env.run_titan("tasks --json").json_lines().iter().map(|task| task["values"].to_string()).collect();
+    let listed_values: Vec<_> =
+        env.run_titan("tasks --json").json_lines().iter().map(|task| task["values"].to_string()).collect();
     assert_eq!(listed_values, [r#"["first"]"#, r#"["second"]"#]);
 }

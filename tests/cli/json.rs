@@ -225,6 +225,8 @@ fn schema_defines_exactly_the_expected_objects() {
             "bench.figure",
             "bytes",
             "cancel",
+            "capacity",
+            "chunk",
             "clean",
             "clean.batch",
             "clean.cache",

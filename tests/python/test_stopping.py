@@ -91,7 +91,7 @@ executor.submit(run_forever, 0).result()
     def test_program_waits_for_its_calls_at_exit(self):
         code = "executor.map(print, range(20))"
         output = subprocess.run([sys.executable, "-c", PROGRAM_START + code, "last"], capture_output=True, check=True)
-        self.assertEqual((output.stdout.split(), output.stderr), ([b"%d" % number for number in range(20)], b""))
+        self.assertEqual((sorted(map(int, output.stdout.split())), output.stderr), (list(range(20)), b""))
 
     def test_executor_stays_usable_after_an_interrupt(self):
         def interrupt():

@@ -63,8 +63,10 @@ fn python_option_needs_conda_only_for_a_missing_version() {
     env.write("requirements.txt", "greet==1");
     // micromamba is not on this path.
     let run = |version: &str| {
-        let script = format!("mkdir -p ../bin; ln -sf $(command -v uv) ../bin; PATH=$PWD/../bin:/usr/bin:/bin
-            $titan map --cluster c.toml --venv --python {version} -n0 greet ::: 1");
+        let script = format!(
+            "mkdir -p ../bin; ln -sf $(command -v uv) ../bin; PATH=$PWD/../bin:/usr/bin:/bin
+            $titan map --cluster c.toml --venv --python {version} -n0 greet ::: 1"
+        );
         env.run_sh(&script)
     };
     let own_version = "$(python3 -c 'import sys; print(*sys.version_info[:2], sep=\".\")')";

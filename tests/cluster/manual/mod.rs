@@ -28,6 +28,7 @@ page_tests! {
     control: "docs/guides/control.md" at ssh_hosts,
     data: "docs/guides/data.md" at ssh_hosts,
     detach: "docs/guides/detach.md" at ssh_hosts,
+    executor: "docs/guides/executor.md" at ssh_hosts,
     gnu_parallel: "docs/guides/gnu-parallel.md" at ssh_hosts,
     hosts: "docs/guides/hosts.md" at ssh_hosts,
     kernels: "docs/guides/kernels.md" at ssh_hosts,

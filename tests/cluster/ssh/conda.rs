@@ -100,3 +100,20 @@ fn real_python_with_numpy_on_bare_hosts_matches_local_run() {
         assert_eq!(run_sh(&cluster, &script).assert_stderr_excludes("cannot install").stdout_text(), expected);
     }
 }
+
+#[test]
+#[ignore = "the stage conda of .ci/full runs it"]
+fn executor_gets_its_python_version_from_conda_on_bare_hosts() {
+    let Some(cluster) = start_bare_cluster() else { return };
+    cluster.write("requirements.txt", "");
+    let program = r#"
+import sys
+from titan_batch import Executor
+
+with Executor(venv="requirements.txt") as executor:
+    assert executor.submit(lambda: tuple(sys.version_info[:2])).result() == sys.version_info[:2]
+"#;
+    let Some(mut python) = super::executor::python_command(&cluster, program) else { return };
+    let output = ProcessOutput::from(python.output().unwrap()).assert_exit_code(0);
+    output.assert_stderr_contains("installing the conda environment 'python=3.11'");
+}

@@ -10,6 +10,7 @@ mod cleanup;
 mod conda;
 mod connection_modes;
 mod detach;
+mod executor;
 mod explore;
 mod failover;
 mod faults;

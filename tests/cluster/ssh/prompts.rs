@@ -6,6 +6,7 @@ use std::process::{Child, Stdio};
 
 use super::{EXIT_NO_USABLE_HOSTS, NO_FAULTS, run_titan, start_cluster_with, start_testbed_with};
 use titan_tests::program;
+use titan_tests::python_package::activation_script;
 use titan_tests::slurm_cluster::SlurmLoginNode;
 use titan_tests::test_cluster::{
     BLOCK_UNTIL_FINISH, CLEANUP_TIMEOUT, ClusterFileBuilder, TestCluster, reference_image,
@@ -269,4 +270,24 @@ fn refused_login_is_not_retried_during_reconnect() {
     process.finish().assert_render_succeeded();
     // alpha saw the original login and a single refused one.
     assert_eq!(connection_count(&cluster, "alpha"), 2);
+}
+
+#[test]
+fn executor_prompts_for_password_and_stops_on_ctrl_c() {
+    let Some(activate) = activation_script() else { return };
+    let Some(cluster) = start_cluster_with([password_host("alpha")]) else { return };
+    let program = r#"
+import subprocess
+from titan_batch import Executor
+
+with Executor("alpha", venv=False) as executor:
+    executor.submit(subprocess.run, "echo call is $((1 + 1)); sleep 600", shell=True).result()
+"#;
+    cluster.write("main.py", program);
+    let script = format!("{activate}; exec env --default-signal /usr/bin/python3 main.py");
+    let mut session = TerminalSession::spawn(&cluster, "sh".as_ref(), &["-c", &script]);
+    session.enter_password();
+    session.answer_prompt("call is 2", "\x03");
+    session.assert_exit(130, "KeyboardInterrupt");
+    cluster.assert_no_leftovers_except_client_files(CLEANUP_TIMEOUT);
 }
