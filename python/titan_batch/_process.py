@@ -168,7 +168,7 @@ def _parse_event(line: bytes) -> dict[str, Any]:
 def _has_terminal() -> bool:
     with contextlib.suppress(OSError):
         os.close(os.open("/dev/tty", os.O_RDONLY))
-        return True
+        return os.isatty(2)
     return False
 
 

@@ -4,7 +4,7 @@
 //! A process has only one terminal, so this state is global. Prompts are disabled until the program calls [`enable`].
 
 use std::fs::File;
-use std::io::{self, IsTerminal, Write};
+use std::io::Write;
 use std::sync::Mutex;
 
 use rustix::termios::{OptionalActions, QueueSelector, Termios, tcflush, tcgetattr, tcgetpgrp, tcsetattr};
@@ -67,7 +67,7 @@ impl TerminalLock {
 
     /// Starts a prompt. Returns `None` if prompts are disabled or this process is not in the foreground of a terminal.
     pub(super) fn start_prompt(self, host: &str) -> Option<TerminalPrompt> {
-        let listener = lock(&STATE).listener.filter(|_| io::stderr().is_terminal())?;
+        let listener = lock(&STATE).listener?;
         let terminal = File::options().read(true).write(true).open("/dev/tty").ok().filter(is_foreground)?;
         let saved_settings = tcgetattr(&terminal).ok()?;
         let pause = DeadlinePause::all();

@@ -123,7 +123,7 @@ pub(super) fn run(args: &AttachArgs) -> Result<u8, CliError> {
             batch.command("logs")
         ));
     }
-    if titan_launch::prompt::is_enabled() && io::stderr().is_terminal() && DetachRecord::read(&batch.path).is_some() {
+    if titan_launch::prompt::is_enabled() && DetachRecord::read(&batch.path).is_some() {
         // The download process has no terminal, so connect now to trigger any SSH prompts.
         titan_engine::runtime::block_on(async { client::BatchClient::new(&batch).status().await.map(drop) })?;
     }

@@ -45,6 +45,8 @@ mod short_help;
 mod status;
 mod tasks;
 
+use std::io::{self, IsTerminal};
+
 use clap::{Parser, Subcommand};
 use titan_config::templates::shell::quote_for_message;
 use titan_control::client::ReplicaPlacement;
@@ -147,7 +149,9 @@ impl Cli {
             return Ok(exit::SUCCESS);
         }
         titan_launch::ssh::banner::set_listener(crate::progress::prompts::on_banner);
-        if !self.no_prompt {
+        // A program that embeds Titan reads its stderr, but may still share a terminal with it.
+        let is_embedded = matches!(&self.command, Some(CliCommand::Map(args)) if args.process.embedded);
+        if !self.no_prompt && (is_embedded || io::stderr().is_terminal()) {
             titan_launch::prompt::enable(crate::progress::prompts::on_prompt);
         }
         // The foreground process handles `--detach`. The background process that it starts has the same arguments, and
