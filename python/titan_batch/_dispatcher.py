@@ -25,6 +25,8 @@ from ._reply import BROKEN, Reply, WorkerError
 
 # How long Titan may take to commit and report a task, in addition to the shortest delay that was measured.
 _DELAY_MARGIN_S = 0.05
+# Titan queues up to two round trips of work on a host, and holds back as much again. A smaller window grows too slowly.
+_WINDOW_ROUND_TRIPS = 4
 # Maximum time for which an encoded call waits for others to share its write.
 _MAX_SEND_DELAY_S = 0.002
 _POLL_INTERVAL_S = 0.2
@@ -70,7 +72,7 @@ class _Window:
         self.forget_old_finishes(now)
 
     def forget_old_finishes(self, now: float) -> None:
-        start = now - 2 * self._min_delay_s - _DELAY_MARGIN_S
+        start = now - _WINDOW_ROUND_TRIPS * self._min_delay_s - _DELAY_MARGIN_S
         while self._recent_finish_times and self._recent_finish_times[0] < start:
             self._recent_finish_times.popleft()
 
