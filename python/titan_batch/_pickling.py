@@ -22,7 +22,7 @@ import cloudpickle  # type: ignore[import-untyped]
 PROTOCOL = 5
 BufferCallback = Callable[[PickleBuffer], bool]
 
-_CACHE_WRAPPER_TYPE = type(functools.cache(len))
+_CACHE_WRAPPER_TYPE: type[Any] = type(functools.cache(len))
 # In a client, the classes that it has pickled by value, by ID. In a worker, the ID of each class that it has received.
 _sent_classes: dict[int, type] = {}
 _received_class_ids: weakref.WeakKeyDictionary[type, int] = weakref.WeakKeyDictionary()

@@ -85,8 +85,8 @@ class CallsTest(unittest.TestCase):
         settings, futures, maps = {}, [], []
         for number in range(20):
             factor = settings["number"] = number
-            futures.append(self.executor.submit(lambda settings: (settings["number"], factor), settings))
-            maps.append(self.executor.map(lambda x: x * factor, [1, 2]))
+            futures.append(self.executor.submit(lambda settings: (settings["number"], factor), settings))  # noqa: B023
+            maps.append(self.executor.map(lambda x: x * factor, [1, 2]))  # noqa: B023
         self.assertEqual([future.result() for future in futures], [(number, number) for number in range(20)])
         self.assertEqual([list(results) for results in maps], [[number, 2 * number] for number in range(20)])
 
