@@ -20,7 +20,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from ._payload import Payload
-from ._process import TitanProcess, print_text
+from ._process import TitanProcess, print_text, warn_once
 from ._reply import BROKEN, Reply, WorkerError
 
 # How long Titan may take to commit and report a task, in addition to the shortest delay that was measured.
@@ -245,6 +245,8 @@ class Dispatcher:
             self._condition.notify()
         for reply in sent.replies_by_attempt.values():
             reply.finish()
+        for path in record["outputs"]:
+            sent.call.context.run(_warn_about_conflict, str(path), f".{record['batch']}-{record['id']}")
         try:
             result = self._load_outcome(sent.call.name, record, sent.replies_by_attempt.get(record["attempt"]))
         except BaseException as error:  # noqa: BLE001 - the future reports it
@@ -258,7 +260,7 @@ class Dispatcher:
         if record["state"] == "CANCELLED":
             raise CancelledError(f"{name} was stopped")
         if reply is not None and reply.failure_kind:
-            error = reply.load_failure(name, record["host"])
+            error = reply.load_failure(name, record["host"], record["reason"])
             if reply.failure_kind == BROKEN and self._error is None:
                 # The program may never look at its futures. The standard executors use the same logger.
                 logging.getLogger("concurrent.futures").critical("%s", error)
@@ -281,6 +283,13 @@ class Dispatcher:
         futures += [call.future for call in queued_calls if call.future.set_running_or_notify_cancel()]
         for future in futures:
             future.set_exception(_copy(error))
+
+
+def _warn_about_conflict(path: str, conflict_tag: str) -> None:
+    """Titan lists conflicts only when the batch ends, but the program may read the old file at once."""
+    if conflict_tag in path:
+        original, pattern = (path.replace(conflict_tag, text) for text in ("", conflict_tag.partition("-")[0] + "-*"))
+        warn_once(f"{original} has changed since the executor started, so further versions are saved as {pattern}")
 
 
 def _copy(error: BaseException) -> BaseException:

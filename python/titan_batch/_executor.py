@@ -7,6 +7,7 @@ import contextlib
 import contextvars
 import functools
 import itertools
+import numbers
 import os
 import pickle
 import re
@@ -20,14 +21,14 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent import futures
 from pathlib import Path
 from types import TracebackType
-from typing import Any, Literal, TypeVar
+from typing import Any, TypeVar
 
 from ._bundle import write_bundle
 from ._dispatcher import Call, Dispatcher
 from ._exceptions import describe
+from ._globals import CallEncoder
 from ._options import PYTHON_VERSION, TitanOptions
 from ._payload import Payload, PayloadWriter
-from ._pickling import InitializerGlobals, is_set_by_worker
 from ._process import TitanProcess
 from ._project import Project
 from ._worker import Settings
@@ -77,11 +78,13 @@ class Executor(futures.Executor):
         timeout: float | None = None,
         lease: float | None = None,
         idempotent: bool = False,
-        venv: str | os.PathLike[str] | Literal[False] | None = None,
+        venv: str | os.PathLike[str] | bool | None = None,
         name: str = "python",
         options: Sequence[str] = (),
     ) -> None:
         for parameter, value in (("slots", slots), ("cpus", cpus), ("timeout", timeout), ("lease", lease)):
+            if not isinstance(value, (numbers.Real, type(None))):
+                raise TypeError(f"{parameter} must be a number, not {value!r}")
             if value is not None and value <= 0:
                 raise ValueError(f"{parameter} must be greater than 0")
         if initializer is not None and not callable(initializer):
@@ -92,11 +95,9 @@ class Executor(futures.Executor):
         temp_dir = Path(tempfile.mkdtemp(prefix="titan-batch-")).resolve()
         marker = f"[titan-{secrets.token_hex(4)}]"
         try:
-            self._payloads = PayloadWriter(temp_dir)
-            initializer_call = (initializer, tuple(initargs))
             with _explaining_pickling_errors("the initializer"):
-                self._globals = InitializerGlobals(initializer_call)
-                initializer_payload = self._payloads.write(initializer_call, is_set_by_worker)
+                self._encoder = CallEncoder(PayloadWriter(temp_dir), (initializer, tuple(initargs)))
+            initializer_payload = self._encoder.initializer_payload
             initializer_payload.keep_files()
             layout = self._project.layout(is_local=titan_options.is_local)
             settings = Settings(
@@ -105,9 +106,11 @@ class Executor(futures.Executor):
                 first_paths=layout.first_paths,
                 last_paths=layout.last_paths,
                 script_path=layout.script_path,
+                script_package=getattr(sys.modules["__main__"], "__package__", None),
+                argv=sys.argv,
                 initializer=initializer_payload.text if initializer else None,
-                timeout_s=timeout,
-                slots=slots,
+                timeout_s=timeout and float(timeout),
+                slots=slots and int(slots),
             )
             bundle = write_bundle(temp_dir, settings)
             arguments = titan_options.arguments(self._project, bundle, initializer_payload.paths())
@@ -204,7 +207,7 @@ class Executor(futures.Executor):
 
     def _encode(self, name: str, objects: tuple[Any, ...]) -> Payload:
         with _explaining_pickling_errors(f"the call of {name}"):
-            return self._payloads.write(objects, self._globals.is_kept)
+            return self._encoder.encode(objects)
 
     def _encode_now(self, name: str, objects: tuple[Any, ...]) -> Callable[[], Payload]:
         """Returns a function that gives the payload, or raises the error that pickling it has caused."""
@@ -282,7 +285,8 @@ def _explaining_pickling_errors(subject: str) -> Iterator[None]:
     try:
         yield
     except Exception as error:
-        raise pickle.PicklingError(f"cannot pickle {subject}: {describe(error)}") from error
+        cause = error if isinstance(error, pickle.PicklingError) else describe(error)
+        raise pickle.PicklingError(f"cannot pickle {subject}: {cause}") from error
 
 
 def _terminate(dispatcher: Dispatcher) -> None:

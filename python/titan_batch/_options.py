@@ -7,7 +7,6 @@ import sys
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Literal
 
 from ._project import Project
 from ._requirements import venv_option
@@ -29,7 +28,7 @@ class TitanOptions:
     gpus: float | None
     lease: float | None
     idempotent: bool
-    venv: str | os.PathLike[str] | Literal[False] | None
+    venv: str | os.PathLike[str] | bool | None
     name: str
     options: Sequence[str]
 
@@ -53,7 +52,7 @@ class TitanOptions:
         arguments = [f"--{option}={value}" for option, value in values.items() if value is not None]
         arguments += self._recovery_arguments()
         if self.is_local:
-            return [*arguments, "--local", *self.options, "--", sys.executable, str(bundle)]
+            return [*arguments, "--local", *map(str, self.options), "--", sys.executable, str(bundle)]
         if self.hosts is not None:
             arguments.append(f"--hosts={self._host_list()}")
         if self.cluster is not None:
@@ -61,9 +60,9 @@ class TitanOptions:
         arguments.append("--sync")
         arguments += [f"--base={path}" for path in (bundle, *shared_files, *project.outside_modules())]
         if self.venv is not False:
-            arguments.append(f"--venv={os.fspath(self.venv)}" if self.venv else venv_option(project.root))
+            arguments.append(venv_option(project.root) if self.venv in (None, True) else f"--venv={self.venv}")
             arguments.append(f"--python={PYTHON_VERSION}")
-        return [*arguments, *self.options, "--", "python3", project.path_on_host(bundle)]
+        return [*arguments, *map(str, self.options), "--", "python3", project.path_on_host(bundle)]
 
     def _host_list(self) -> str:
         return self.hosts if isinstance(self.hosts, str) else ",".join(self.hosts or ())

@@ -21,7 +21,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from ._pickling import CallPickler
+from ._pickling import CallPickler, main_globals
 
 # Less than this is cheaper to repeat in each call than to transfer as a file.
 _MIN_FILE_BYTES = 16 << 10
@@ -32,6 +32,7 @@ _MAX_LARGE_OBJECTS = 32
 _MAX_SEARCHED_ITEMS = 32
 _MAX_SEARCH_DEPTH = 6
 _FILE_PREFIX = "@"
+_GLOBALS_PREFIX = "="
 
 
 class _File:
@@ -75,14 +76,18 @@ class PayloadWriter:
         self._directory = directory
         self._file_numbers = itertools.count(1)
         self._files_by_hash: weakref.WeakValueDictionary[bytes, _File] = weakref.WeakValueDictionary()
-        # The next call probably needs these again.
-        self._latest_files: tuple[_File, ...] = ()
+        # The next call probably needs these again, as arguments or as globals.
+        self._latest_files: dict[str, tuple[_File, ...]] = {}
 
-    def write(self, objects: tuple[Any, ...], is_kept: Callable[[str], bool]) -> Payload:
-        """Pickles `objects`, without the globals of `__main__` for which `is_kept` returns true."""
-        segments, buffers = _dump([objects], is_kept)
+    def write_globals(self, values: dict[str, object], is_omitted: Callable[[str], bool]) -> Payload:
+        """Returns a payload that has no objects, but sets these globals of `__main__`."""
+        return self.write((values,), is_omitted, _GLOBALS_PREFIX)
+
+    def write(self, objects: tuple[Any, ...], is_omitted: Callable[[str], bool], prefix: str = "") -> Payload:
+        """Pickles `objects`, without the globals of `__main__` for which `is_omitted` returns true."""
+        segments, buffers = _dump([objects], is_omitted)
         if len(segments[0]) >= _MIN_FILE_BYTES:
-            segments, buffers = _dump([*self._find_large_objects(objects, is_kept), objects], is_kept)
+            segments, buffers = _dump([*self._find_large_objects(objects, is_omitted), objects], is_omitted)
         files: list[_File] = []
 
         def encode(content: memoryview) -> str:
@@ -92,14 +97,15 @@ class PayloadWriter:
             return _FILE_PREFIX + files[-1].path.name
 
         text = ",".join(map(encode, segments)) + ";" + ",".join(map(encode, buffers))
-        self._latest_files = tuple(files) or self._latest_files
-        return Payload(text, tuple(files))
+        if files:
+            self._latest_files[prefix] = tuple(files)
+        return Payload(prefix + text, tuple(files))
 
-    def _find_large_objects(self, objects: tuple[Any, ...], is_kept: Callable[[str], bool]) -> list[object]:
+    def _find_large_objects(self, objects: tuple[Any, ...], is_omitted: Callable[[str], bool]) -> list[object]:
         """Returns the objects that get a segment. A segment depends on those before it, so repeated ones go first."""
         ranked = []
         for candidate in {id(item): item for item in _search(objects, _MAX_SEARCH_DEPTH)}.values():
-            [segment], _ = _dump([candidate], is_kept)
+            [segment], _ = _dump([candidate], is_omitted)
             if len(segment) >= _MIN_FILE_BYTES:
                 is_new = hashlib.sha256(segment).digest() not in self._files_by_hash
                 ranked.append(((is_new, -len(segment)), candidate))
@@ -126,7 +132,7 @@ def _search(value: Any, depth: int) -> Iterator[object]:
         yield from _search(item, depth - 1)
 
 
-def _dump(objects: list[Any], is_kept: Callable[[str], bool]) -> tuple[list[memoryview], list[memoryview]]:
+def _dump(objects: list[Any], is_omitted: Callable[[str], bool]) -> tuple[list[memoryview], list[memoryview]]:
     """Returns a segment for each object, and the large buffers."""
     buffers: list[memoryview] = []
 
@@ -138,7 +144,7 @@ def _dump(objects: list[Any], is_kept: Callable[[str], bool]) -> tuple[list[memo
         return False
 
     file = io.BytesIO()
-    pickler = CallPickler(file, is_kept, stays_in_segment)
+    pickler = CallPickler(file, is_omitted, stays_in_segment)
     offsets = [0]
     for item in objects:
         pickler.dump(item)
@@ -147,20 +153,42 @@ def _dump(objects: list[Any], is_kept: Callable[[str], bool]) -> tuple[list[memo
     return [content[start:end] for start, end in zip(offsets, offsets[1:])], buffers
 
 
-def load(text: str, directory: Path) -> tuple[Any, ...]:
-    """Unpickles the payload with this text, whose files are in `directory`."""
+class PayloadReader:
+    """Unpickles the payloads of one worker, whose files are in `directory`."""
 
-    def decode(item: str) -> bytes | mmap.mmap:
-        if not item.startswith(_FILE_PREFIX):
-            return base64.b64decode(item)
-        with open(directory / item.removeprefix(_FILE_PREFIX), "rb") as file:
-            # An array is writable, but no other call sees the changes.
-            return mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_COPY)
+    def __init__(self, directory: Path) -> None:
+        self._directory = directory
+        self._loaded_globals: set[str] = set()
+        # The globals that payloads must not overwrite.
+        self.protected_names: set[str] = set()
 
-    objects: tuple[Any, ...] = ()
-    for one_pickle in text.split("|"):
-        segments, buffers = ([decode(item) for item in part.split(",") if item] for part in one_pickle.split(";"))
+    def load(self, text: str) -> tuple[Any, ...]:
+        """Returns the objects. Sets the globals unless they were the last to be set, so that caches in them last."""
+        pickles = text.split("|")
+        globals_pickles = [item for item in pickles if item.startswith(_GLOBALS_PREFIX)]
+        if not self._loaded_globals.issuperset(globals_pickles):
+            self._load_globals(globals_pickles)
+        return sum((self._unpickle(item) for item in pickles if not item.startswith(_GLOBALS_PREFIX)), ())
+
+    def _load_globals(self, pickles: list[str]) -> None:
+        protected = {name: value for name, value in main_globals().items() if name in self.protected_names}
+        self._loaded_globals = set()
+        try:
+            for item in pickles:
+                main_globals().update(*self._unpickle(item.removeprefix(_GLOBALS_PREFIX)))
+        finally:
+            main_globals().update(protected)
+        self._loaded_globals = set(pickles)
+
+    def _unpickle(self, text: str) -> Any:
+        segments, buffers = ([self._decode(item) for item in part.split(",") if item] for part in text.split(";"))
         unpickler = pickle.Unpickler(io.BytesIO(b"".join(segments)), buffers=buffers)
         *_, last_object = (unpickler.load() for _ in segments)
-        objects += last_object
-    return objects
+        return last_object
+
+    def _decode(self, item: str) -> bytes | mmap.mmap:
+        if not item.startswith(_FILE_PREFIX):
+            return base64.b64decode(item)
+        with open(self._directory / item.removeprefix(_FILE_PREFIX), "rb") as file:
+            # An array is writable, but its file does not change.
+            return mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_COPY)

@@ -1,18 +1,18 @@
 """Extends cloudpickle, so that the functions of a script or notebook behave in a worker as they do locally.
 
 cloudpickle gives each unpickled function a private copy of its globals. Here, all functions from `__main__` share the
-worker's `__main__` instead, so that they see what the initializer has stored there.
+worker's `__main__` instead, so that they see what the initializer or an earlier call has stored there.
 """
 
 from __future__ import annotations
 
-import dis
 import functools
-import hashlib
+import importlib
 import io
 import sys
 import weakref
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
+from operator import attrgetter
 from pickle import PickleBuffer
 from types import CodeType, FunctionType
 from typing import Any
@@ -23,6 +23,12 @@ PROTOCOL = 5
 BufferCallback = Callable[[PickleBuffer], bool]
 
 _CACHE_WRAPPER_TYPE: type[Any] = type(functools.cache(len))
+# The module and attribute of each generator behind functions such as `random.random`, by the name of its type.
+_DEFAULT_GENERATORS = {
+    "Random": ("random", "_inst"),
+    "RandomState": ("numpy.random.mtrand", "_rand"),
+    "Generator": ("torch", "default_generator"),
+}
 # In a client, the classes that it has pickled by value, by ID. In a worker, the ID of each class that it has received.
 _sent_classes: dict[int, type] = {}
 _received_class_ids: weakref.WeakKeyDictionary[type, int] = weakref.WeakKeyDictionary()
@@ -39,21 +45,31 @@ class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
         # cloudpickle omits the file name, without which a traceback has no source lines.
         if type(obj) is CodeType:
             return _create_code, (obj.co_filename, *self.dispatch_table[CodeType](obj))
+        # A copy would give the same numbers in every call, and ignore `seed()`.
+        if location := _find_default_generator(obj):
+            return _import_attribute, location
         return super().reducer_override(obj)
 
 
 class CallPickler(_Pickler):
-    """Pickles what a client sends. It omits the globals of `__main__` for whose names `is_kept` returns true."""
+    """Pickles what a client sends. It only names the globals of `__main__` for which `is_omitted` returns true."""
 
     def __init__(
-        self, file: io.BytesIO, is_kept: Callable[[str], bool], buffer_callback: BufferCallback | None = None
+        self, file: io.BytesIO, is_omitted: Callable[[str], bool], buffer_callback: BufferCallback | None = None
     ) -> None:
         super().__init__(file, buffer_callback)
-        self._is_kept = is_kept
+        self._is_omitted = is_omitted
         self.main_functions: list[FunctionType] = []
         self.sent_globals: set[str] = set()
 
     def reducer_override(self, obj: Any) -> Any:
+        if isinstance(obj, (type, FunctionType, _CACHE_WRAPPER_TYPE)) and obj.__module__ == "__main__":
+            path = obj.__qualname__
+            if _is_attribute("__main__", path, obj) and self._is_omitted(path.partition(".")[0]):
+                return _import_attribute, ("__main__", path)
+        # Writes to a copy of a NumPy memory map would be lost, so they must fail.
+        if type(obj).__name__ == "memmap" and getattr(obj, "mode", None) in ("r+", "w+"):
+            return _make_read_only, (obj.__array__(),)
         reduction = super().reducer_override(obj)
         is_pickled_by_value = reduction is not NotImplemented and len(reduction) > 2
         if not is_pickled_by_value:
@@ -62,10 +78,10 @@ class CallPickler(_Pickler):
         if isinstance(obj, type):
             _sent_classes[id(obj)] = obj
             return _receive_class, (id(obj), constructor, arguments), state, *rest
-        if obj.__globals__ is _main_globals():
+        if obj.__globals__ is main_globals():
             _, slots = state
             slots["__globals__"] = {
-                name: value for name, value in slots["__globals__"].items() if not self._is_kept(name)
+                name: value for name, value in slots["__globals__"].items() if not self._is_omitted(name)
             }
             self.main_functions.append(obj)
             self.sent_globals.update(slots["__globals__"])
@@ -89,56 +105,26 @@ def dump_result(value: object) -> bytes:
     return file.getvalue()
 
 
-class InitializerGlobals:
-    """Knows the globals of `__main__` that a call must not overwrite, because the initializer has set them up.
-
-    A global that the initializer assigns belongs to the worker. One that it only reads, such as a dict that it fills,
-    belongs to the worker until the client changes its own.
-    """
-
-    def __init__(self, initializer_call: object) -> None:
-        pickler = CallPickler(io.BytesIO(), is_kept=is_set_by_worker, buffer_callback=lambda _: False)
-        pickler.dump(initializer_call)
-        self._assigned = {name for function in pickler.main_functions for name in _assigned_globals(function.__code__)}
-        self._hashes = {name: self._hash(name) for name in pickler.sent_globals - self._assigned}
-
-    def is_kept(self, name: str) -> bool:
-        initial_hash = self._hashes.get(name)
-        if initial_hash is not None and initial_hash != self._hash(name):
-            self._hashes.pop(name, None)
-        return name in self._hashes or self._is_assigned(name)
-
-    def _is_assigned(self, name: str) -> bool:
-        return name in self._assigned or is_set_by_worker(name)
-
-    def _hash(self, name: str) -> bytes:
-        digest = hashlib.sha256()
-
-        def add_buffer(buffer: PickleBuffer) -> bool:
-            digest.update(buffer.raw())
-            return False
-
-        file = io.BytesIO()
-        CallPickler(file, self._is_assigned, add_buffer).dump(_main_globals()[name])
-        digest.update(file.getvalue())
-        return digest.digest()
+def is_private_generator(value: object) -> bool:
+    """Returns true for a random number generator that is pickled with its state."""
+    is_from_library = str(type(value).__module__).partition(".")[0] in ("random", "numpy", "torch")
+    is_generator = is_from_library and type(value).__name__ in ("Random", "RandomState", "Generator")
+    return is_generator and _find_default_generator(value) is None
 
 
-def is_set_by_worker(name: str) -> bool:
-    """Returns true for the path of the script, which is different on each host."""
-    return name == "__file__"
+def _find_default_generator(value: object) -> tuple[str, str] | None:
+    location = _DEFAULT_GENERATORS.get(type(value).__name__)
+    return location if location and _is_attribute(*location, value) else None
 
 
-def _assigned_globals(code: CodeType) -> Iterator[str]:
-    for instruction in dis.get_instructions(code):
-        if instruction.opname == "STORE_GLOBAL":
-            yield instruction.argval
-    for constant in code.co_consts:
-        if isinstance(constant, CodeType):
-            yield from _assigned_globals(constant)
+def _is_attribute(module: str, path: str, value: object) -> bool:
+    try:
+        return attrgetter(path)(sys.modules.get(module)) is value
+    except AttributeError:
+        return False
 
 
-def _main_globals() -> dict[str, Any]:
+def main_globals() -> dict[str, Any]:
     return vars(sys.modules["__main__"])
 
 
@@ -146,10 +132,19 @@ class _MainGlobals:
     """Unpickles as the globals of `__main__` in the receiving process."""
 
     def __reduce__(self) -> tuple[Callable[[], dict[str, Any]], tuple[()]]:
-        return _main_globals, ()
+        return main_globals, ()
 
 
 _MAIN_GLOBALS = _MainGlobals()
+
+
+def _import_attribute(module: str, path: str) -> object:
+    return attrgetter(path)(importlib.import_module(module))
+
+
+def _make_read_only(array: Any) -> Any:
+    array.setflags(write=False)
+    return array
 
 
 def _add_cache(function: Callable[..., Any], parameters: dict[str, Any]) -> Any:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import json
 import os
 import shutil
@@ -25,6 +26,7 @@ _STARTING_HOSTS_TIMEOUT_S = 2.0
 _READ_BUFFER_BYTES = 1 << 20
 # With any other exit code, the batch may have been left unfinished.
 _FINAL_EXIT_CODES = (0, 1)
+_NO_CAPACITY_MESSAGE = "no host has the resources that cpus, memory and gpus request; list them with: titan hosts"
 
 _processes: weakref.WeakSet[TitanProcess] = weakref.WeakSet()
 
@@ -74,7 +76,7 @@ class TitanProcess:
         if self.slots == 0:
             self.cancel()
             self.wait()
-            raise BrokenExecutor("\n".join(self._error_lines) or "no host has the resources that the calls need")
+            raise BrokenExecutor("\n".join(self._error_lines) or _NO_CAPACITY_MESSAGE)
 
     def count_slots(self) -> int:
         self._have_all_hosts_started.wait(_STARTING_HOSTS_TIMEOUT_S)
@@ -154,6 +156,11 @@ def print_text(stream_name: str, text: str) -> None:
         encoding = getattr(stream, "encoding", None) or "utf-8"
         stream.write(text.encode(encoding, errors="replace").decode(encoding))
         stream.flush()
+
+
+@functools.cache
+def warn_once(text: str) -> None:
+    print_text("stderr", f"titan: warning: {text}\n")
 
 
 def _parse_event(line: bytes) -> dict[str, Any]:

@@ -22,6 +22,7 @@ from ._exceptions import describe, dump_exception
 # The kinds of failure: the call has raised an exception, or the worker can run no calls. `_bootstrap` writes one too.
 RAISED = "raised"
 BROKEN = "broken"
+NO_FAILURE = ""
 
 _MAX_SUMMARY_CHARS = 100
 # Output without a line ending is printed once it has this length.
@@ -59,7 +60,9 @@ class ReplyWriter:
         entries = error.__traceback__ and error.__traceback__.tb_next
         text = "".join(traceback.format_exception(type(error), error, entries))
         self.send_data(pickle.dumps((text, dump_exception(error))))
-        summary = " ".join(describe(error).split())[:_MAX_SUMMARY_CHARS]
+        self.send_summary(kind, " ".join(describe(error).split())[:_MAX_SUMMARY_CHARS])
+
+    def send_summary(self, kind: str, summary: str) -> None:
         os.write(self._stderr, self._marker + f"{kind} {summary}\n".encode(errors="replace"))
 
 
@@ -71,7 +74,7 @@ class Reply:
         self._print_output = print_output
         self._held = {"stdout": b"", "stderr": b""}
         self._data = bytearray()
-        self.failure_kind = ""
+        self.failure_kind = NO_FAILURE
         self._failure_summary = ""
 
     def add(self, stream: str, chunk: bytes) -> None:
@@ -99,9 +102,9 @@ class Reply:
         except Exception as error:
             raise pickle.UnpicklingError(f"cannot unpickle the result of {name}: {describe(error)}") from error
 
-    def load_failure(self, name: str, host: str) -> BaseException:
+    def load_failure(self, name: str, host: str, reason: str) -> BaseException:
         if not self._data:
-            return BrokenExecutor(f"cannot start a worker on {host}: {self._failure_summary}")
+            return BrokenExecutor(f"cannot start a worker on {host}: {self._failure_summary} ({reason})")
         text, pickled_error = pickle.loads(self._data)
         error: BaseException
         if self.failure_kind == BROKEN:

@@ -12,10 +12,10 @@ from dataclasses import dataclass
 from pathlib import Path
 from types import ModuleType
 
-from . import _payload
 from ._exceptions import describe
-from ._pickling import dump_result
-from ._reply import BROKEN, RAISED, ReplyWriter
+from ._payload import PayloadReader
+from ._pickling import dump_result, main_globals
+from ._reply import BROKEN, NO_FAILURE, RAISED, ReplyWriter
 
 
 @dataclass(frozen=True)
@@ -29,6 +29,8 @@ class Settings:
     first_paths: list[str]
     last_paths: list[str]
     script_path: str | None
+    script_package: str | None
+    argv: list[str]
     # The text of a payload with a function and its arguments.
     initializer: str | None
     timeout_s: float | None
@@ -41,14 +43,16 @@ def serve(settings: Settings, bundle: str) -> None:
     os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
     replies = ReplyWriter(settings.marker)
     _set_up_process(settings, bundle)
-    files_dir = Path(bundle).parent
+    payloads = PayloadReader(Path(bundle).parent)
     initializer_error = None
     if settings.initializer is not None:
+        # The client takes the last frame, so this one counts only if the process dies.
+        replies.send_summary(BROKEN, "the initializer did not finish")
         try:
-            initializer, arguments = _payload.load(settings.initializer, files_dir)
-            initializer(*arguments)
+            _run_initializer(settings.initializer, payloads)
         except BaseException as error:  # noqa: BLE001 - the client reports it
             initializer_error = error
+        replies.send_summary(NO_FAILURE, "the initializer has finished")
     with open(channel, "rb") as tasks:
         for line in tasks:
             name, payload, *_ = line.decode(errors="replace").rstrip("\n").split("\t")
@@ -56,7 +60,7 @@ def serve(settings: Settings, bundle: str) -> None:
                 replies.send_failure(BROKEN, initializer_error)
                 has_succeeded = False
             else:
-                has_succeeded = _run_call(name, payload, files_dir, settings, replies)
+                has_succeeded = _run_call(name, payload, payloads, settings, replies)
             os.write(channel, b"0\n" if has_succeeded else b"1\n")
 
 
@@ -64,6 +68,8 @@ def _set_up_process(settings: Settings, bundle: str) -> None:
     first_paths, last_paths = (map(os.path.abspath, paths) for paths in (settings.first_paths, settings.last_paths))
     sys.path[:] = dict.fromkeys([bundle, *first_paths, *sys.path, *last_paths])
     main = sys.modules["__main__"] = ModuleType("__main__")
+    main.__package__ = settings.script_package
+    sys.argv[:] = settings.argv
     if settings.script_path is not None:
         main.__file__ = os.path.abspath(settings.script_path)
     # Numerical libraries would otherwise start a thread per core in every worker.
@@ -72,10 +78,18 @@ def _set_up_process(settings: Settings, bundle: str) -> None:
     faulthandler.enable()
 
 
-def _run_call(name: str, payload: str, files_dir: Path, settings: Settings, replies: ReplyWriter) -> bool:
+def _run_initializer(payload: str, payloads: PayloadReader) -> None:
+    initializer, arguments = payloads.load(payload)
+    old_globals = dict(main_globals())
+    initializer(*arguments)
+    # The client knows only the assignments that it can see in the code.
+    payloads.protected_names = {name for name, value in main_globals().items() if old_globals.get(name) is not value}
+
+
+def _run_call(name: str, payload: str, payloads: PayloadReader, settings: Settings, replies: ReplyWriter) -> bool:
     try:
         with _explained_as(pickle.UnpicklingError, f"cannot unpickle the call of {name}"):
-            function, arguments, keywords = _payload.load(payload, files_dir)
+            function, arguments, keywords = payloads.load(payload)
         with _time_limit(settings.timeout_s):
             result = function(*arguments, **keywords)
         with _explained_as(pickle.PicklingError, f"cannot pickle the result of {name}"):

@@ -29,6 +29,11 @@ fn calls_behave_like_local_ones() {
 }
 
 #[test]
+fn workers_share_the_globals_of_a_script() {
+    run_python_tests("test_globals.py");
+}
+
+#[test]
 fn failure_affects_only_its_own_future() {
     run_python_tests("test_failures.py");
 }

@@ -7,7 +7,6 @@ import functools
 import io
 import os
 import pickle
-import random
 import subprocess
 import sys
 import threading
@@ -17,25 +16,7 @@ from pathlib import Path
 from support import titan, titan_json, wait_for_file, wait_until
 from titan_batch import Executor
 
-model = None
-state = {}
 factor = 2
-
-
-def load_model(name):
-    global model
-    model = f"{name} with factor {factor}"
-    state["loaded"] = True
-    load_table()
-
-
-@functools.cache
-def load_table():
-    return random.random()
-
-
-def describe_worker():
-    return model, state, factor, load_table()
 
 
 class Color(enum.Enum):
@@ -179,16 +160,6 @@ class CallsTest(unittest.TestCase):
         report = Path("report.html").read_text()
         self.assertIn("ZeroDivisionError", report)
         self.assertNotIn("gAWV", report)
-
-    def test_calls_see_what_the_initializer_has_set_up(self):
-        global factor
-        with Executor(initializer=load_model, initargs=["net" * 10_000], slots=1) as executor:
-            name, worker_state, _, table = executor.submit(describe_worker).result()
-            self.assertEqual((name, worker_state), ("net" * 10_000 + " with factor 2", {"loaded": True}))
-            factor = 3
-            self.assertEqual(executor.submit(describe_worker).result(), (name, worker_state, 3, table))
-            factor = 2
-            self.assertEqual(executor.submit(describe_worker).result(), (name, worker_state, 2, table))
 
 
 if __name__ == "__main__":

@@ -127,6 +127,16 @@ class FailuresTest(unittest.TestCase):
                 list(executor.map(abs, range(100)))
             self.assertRaisesRegex(BrokenExecutor, "initializer failed", executor.submit, abs, 1)
 
+    def test_crash_in_the_initializer_breaks_the_executor(self):
+        with Executor(initializer=os._exit, initargs=[3]) as executor, self.assertLogs("concurrent.futures"):
+            message = r"the initializer did not finish \(exit 3\)"
+            self.assertRaisesRegex(BrokenExecutor, message, executor.submit(abs, 1).result)
+
+    def test_crash_after_the_initializer_fails_one_call(self):
+        with Executor(initializer=int, slots=1) as executor:
+            self.assertIsInstance(executor.submit(os._exit, 3).exception(), WorkerError)
+            self.assertEqual(executor.submit(abs, -1).result(), 1)
+
     def test_death_of_titan_breaks_the_executor_and_stops_the_calls(self):
         with Executor(name="killed") as executor:
             future = executor.submit(time.sleep, 100)
@@ -139,6 +149,8 @@ class FailuresTest(unittest.TestCase):
         for arguments, error_type, message in (
             ({"hosts": 4}, TypeError, "slots=N"),
             ({"slots": 0}, ValueError, "slots"),
+            ({"timeout": "5m"}, TypeError, "timeout must be a number"),
+            ({"options": ["--dry-run"]}, BrokenExecutor, "--dry-run"),
             ({"initializer": id, "initargs": [threading.Lock()]}, pickle.PicklingError, "the initializer"),
             ({"memory": "4X"}, BrokenExecutor, "invalid memory '4X'"),
             ({"cpus": 4000}, BrokenExecutor, "no host has the resources"),

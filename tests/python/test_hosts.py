@@ -1,6 +1,8 @@
 """Workers in scratch directories get the project, other modules and large arguments."""
 
+import contextlib
 import importlib
+import io
 import os
 import sys
 import tempfile
@@ -50,6 +52,13 @@ class HostsTest(unittest.TestCase):
             self.assertEqual(Path("output.txt").read_text(), "4")
         self.assertEqual((values, outside_files), ([1, 2, "3"], ["package", "single.py"]))
         self.assertNotEqual(worker_dir, os.getcwd())
+
+    def test_second_version_of_a_file_causes_a_warning_at_once(self):
+        with start_executor() as executor, contextlib.redirect_stderr(io.StringIO()) as stderr:
+            for version in "abc":
+                executor.submit(write, "model.txt", version).result()
+            self.assertRegex(stderr.getvalue(), r"^titan: warning: model.txt has changed .* model\.\w+-\*\.txt\n$")
+        self.assertEqual(sorted(path.read_text() for path in Path().glob("model*.txt")), ["a", "b", "c"])
 
     def test_repeated_large_argument_is_the_same_file_beside_varying_ones(self):
         words = {str(number): [str(number)] * 2 for number in range(10_000)}

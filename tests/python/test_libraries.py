@@ -1,6 +1,7 @@
 """Libraries give their serial results on hosts that lack them. tests/cluster/ssh/executor.rs runs this over SSH."""
 
 import socket
+import tempfile
 import time
 import unittest
 
@@ -10,6 +11,7 @@ import joblib
 import nbclient
 import nbformat
 import numpy
+from scipy.stats import norm
 from sklearn.datasets import load_digits
 from sklearn.model_selection import GridSearchCV
 from sklearn.svm import SVC
@@ -44,6 +46,20 @@ class LibrariesTest(unittest.TestCase):
             with self.assertRaises(ValueError):
                 joblib.Parallel()(joblib.delayed(time.sleep)(seconds) for seconds in (-1, 600, 600, 600))
             self.assertLessEqual(set(joblib.Parallel()(joblib.delayed(socket.gethostname)() for _ in range(9))), HOSTS)
+
+    def test_scipy_uses_the_seed_of_the_call(self):
+        def draw(seed):
+            numpy.random.seed(seed)
+            return norm.rvs()
+
+        self.assertEqual(list(self.executor.map(draw, range(5))), list(map(draw, range(5))))
+
+    def test_write_to_a_memory_map_fails_instead_of_being_lost(self):
+        with tempfile.NamedTemporaryFile() as file:
+            array = numpy.memmap(file, mode="w+", shape=4)
+            array.fill(2)
+            self.assertEqual(self.executor.submit(numpy.sum, array).result(), 8)
+            self.assertRaisesRegex(ValueError, "read-only", self.executor.submit(numpy.copyto, array, 1).result)
 
     def test_dask(self):
         array = dask.array.from_array(numpy.random.default_rng(0).random((600, 600)), chunks=200)

@@ -269,7 +269,9 @@ pub(crate) struct ProcessOptions {
     #[arg(
         long,
         requires = "persistent",
-        conflicts_with_all = ["detach", "json", "keep_order", "line_buffer", "no_output", "tag", "tagstring", "to_files"]
+        conflicts_with_all = [
+            "detach", "dry_run", "json", "keep_order", "line_buffer", "no_output", "shuf", "tag", "tagstring", "to_files",
+        ]
     )]
     pub(crate) embedded: bool,
     /// Set an environment variable for tasks; NAME alone copies the local value

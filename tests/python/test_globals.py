@@ -1,0 +1,131 @@
+"""Workers share the globals of a script as the standard executors do."""
+
+import contextlib
+import functools
+import io
+import pickle
+import random
+import subprocess
+import sys
+import threading
+import unittest
+from random import gauss
+
+from support import write
+from titan_batch import Executor
+
+MISSING = object()
+generator = random.Random(0)
+lock = threading.Lock()
+model = None
+state = {}
+factor = 2
+
+
+def load_model(name):
+    global model
+    model = f"{name} with factor {factor}"
+    state["loaded"] = True
+    load_table()
+
+
+@functools.cache
+def load_table():
+    return random.random()
+
+
+def describe_worker():
+    return model, state, factor, load_table()
+
+
+def load_lazily(_):
+    global model
+    model = model or random.random()
+    return model, load_table(), factor
+
+
+def is_missing(value=MISSING):
+    return value is MISSING
+
+
+class Options:
+    def is_missing(self, value=MISSING):
+        return value is MISSING
+
+
+def use_lock():
+    return lock.locked()
+
+
+class GlobalsTest(unittest.TestCase):
+    def setUp(self):
+        self.addCleanup(globals().update, factor=factor)
+
+    def test_calls_see_what_the_initializer_has_set_up(self):
+        global factor
+        with Executor(initializer=load_model, initargs=["net" * 10_000], slots=1) as executor:
+            name, worker_state, _, table = executor.submit(describe_worker).result()
+            self.assertEqual((name, worker_state), ("net" * 10_000 + " with factor 2", {"loaded": True}))
+            factor = 3
+            self.assertEqual(executor.submit(describe_worker).result(), (name, worker_state, 3, table))
+            factor = 2
+            self.assertEqual(executor.submit(describe_worker).result(), (name, worker_state, 2, table))
+
+    def test_initializer_may_assign_through_globals(self):
+        with Executor(initializer=lambda: globals().update(model="net")) as executor:
+            self.assertEqual(executor.submit(lambda: model).result(), "net")
+
+    def test_caches_last_until_a_global_changes(self):
+        global factor
+        with Executor(slots=1) as executor:
+            results = {*executor.map(load_lazily, [Options()] * 3), executor.submit(load_lazily, 0).result()}
+            executor.submit(abs, 1).result()
+            results.add(executor.submit(load_lazily, 0).result())
+            self.assertEqual(len(results), 1)
+            factor = 3
+            new_result = executor.submit(load_lazily, 0).result()
+        self.assertEqual(new_result[2], 3)
+        self.assertFalse(set(new_result) & set(results.pop()))
+
+    def test_default_argument_is_the_same_object_as_the_global(self):
+        with Executor(slots=1) as executor:
+            for _ in range(2):
+                self.assertTrue(executor.submit(is_missing).result())
+                self.assertTrue(executor.submit(Options().is_missing).result())
+                self.assertTrue(executor.submit(Options.is_missing, None).result())
+
+    def test_default_generator_belongs_to_the_worker(self):
+        def draw(seed):
+            random.seed(seed)
+            return gauss(0, 1)
+
+        with Executor(slots=2) as executor:
+            self.assertEqual(list(executor.map(draw, range(9))), list(map(draw, range(9))))
+            self.assertEqual(len({executor.submit(random.random).result() for _ in range(9)}), 9)
+
+    def test_generator_of_the_script_advances_and_causes_a_warning(self):
+        with Executor(slots=1) as executor, contextlib.redirect_stderr(io.StringIO()) as stderr:
+            numbers = [executor.submit(lambda: generator.random()).result() for _ in range(3)]
+        self.assertEqual(numbers, [generator.random() for _ in range(3)])
+        self.assertEqual(stderr.getvalue().count("each worker gets a copy of generator"), 1)
+
+    def test_pickling_error_names_the_global(self):
+        with Executor() as executor, self.assertRaisesRegex(pickle.PicklingError, "use_lock: it uses the global lock"):
+            executor.submit(use_lock).result()
+
+    def test_worker_has_the_package_and_arguments_of_the_program(self):
+        write("package/sibling.py", "VALUE = 5")
+        write(
+            "package/main.py",
+            "import sys, titan_batch\n"
+            "def call():\n"
+            "    from .sibling import VALUE\n"
+            "    return VALUE, sys.argv[1:]\n"
+            "print(titan_batch.Executor().submit(call).result())",
+        )
+        output = subprocess.check_output([sys.executable, "-m", "package.main", "--rate=1"], text=True)
+        self.assertEqual(output, "(5, ['--rate=1'])\n")
+
+
+if __name__ == "__main__":
+    unittest.main()
