@@ -26,7 +26,7 @@ from typing import Any, TypeVar
 from ._bundle import write_bundle
 from ._dispatcher import Call, Dispatcher
 from ._exceptions import describe
-from ._globals import CallEncoder
+from ._globals import Initializer, Snapshot
 from ._options import PYTHON_VERSION, TitanOptions
 from ._payload import Payload, PayloadWriter
 from ._process import TitanProcess
@@ -95,9 +95,10 @@ class Executor(futures.Executor):
         temp_dir = Path(tempfile.mkdtemp(prefix="titan-batch-")).resolve()
         marker = f"[titan-{secrets.token_hex(4)}]"
         try:
+            self._payloads = PayloadWriter(temp_dir)
             with _explaining_pickling_errors("the initializer"):
-                self._encoder = CallEncoder(PayloadWriter(temp_dir), (initializer, tuple(initargs)))
-            initializer_payload = self._encoder.initializer_payload
+                self._initializer = Initializer(self._payloads, initializer, tuple(initargs))
+            initializer_payload = self._initializer.payload
             initializer_payload.keep_files()
             layout = self._project.layout(is_local=titan_options.is_local)
             settings = Settings(
@@ -141,7 +142,9 @@ class Executor(futures.Executor):
         name = function_name(fn)
         self._dispatcher.check_open()
         self._project.warn_about_edits()
-        encode_function = self._encode_now(name, (fn if chunksize == 1 else functools.partial(_run_chunk, fn),))
+        snapshot = Snapshot(self._payloads, self._initializer)
+        encode_function = _encode_now(snapshot, name, (fn if chunksize == 1 else functools.partial(_run_chunk, fn),))
+        snapshot.omit_sent_globals()
         rows: Iterator[tuple[Any, ...]]
         if all(type(iterable) in (range, tuple, list) for iterable in iterables):
             rows = zip(*(iterable[:] for iterable in iterables))  # type: ignore[index]
@@ -149,17 +152,16 @@ class Executor(futures.Executor):
             rows = iter(list(zip(*iterables)))
         if chunksize > 1:
             rows = _split_into_chunks(rows, chunksize)
-        dispatcher, encode = self._dispatcher, self._encode
-        context = contextvars.copy_context()
+        dispatcher, context = self._dispatcher, contextvars.copy_context()
 
-        def create_call() -> Call | None:
-            row = next(rows, None)
-            if row is None:
-                return None
-            return Call(
-                name, _Future(dispatcher), lambda: encode_function() + encode(name, (row, {})), context, create_call
-            )
+        def encode(row: tuple[Any, ...]) -> Payload:
+            return encode_function() + _encode(snapshot, name, (row, {}))
 
+        def generate_calls() -> Iterator[Call]:
+            for row in rows:
+                yield Call(name, _Future(dispatcher), functools.partial(encode, row), context, create_call)
+
+        create_call = functools.partial(next, generate_calls(), None)
         first_call = create_call()
         if first_call is not None:
             dispatcher.add(first_call)
@@ -201,23 +203,9 @@ class Executor(futures.Executor):
     ) -> futures.Future[T]:
         self._dispatcher.check_open()
         future: futures.Future[T] = _Future(self._dispatcher)
-        encode = self._encode_now(name, (function, args, kwargs))
+        encode = _encode_now(Snapshot(self._payloads, self._initializer), name, (function, args, kwargs))
         self._dispatcher.add(Call(name, future, encode, contextvars.copy_context()))
         return future
-
-    def _encode(self, name: str, objects: tuple[Any, ...]) -> Payload:
-        with _explaining_pickling_errors(f"the call of {name}"):
-            return self._encoder.encode(objects)
-
-    def _encode_now(self, name: str, objects: tuple[Any, ...]) -> Callable[[], Payload]:
-        """Returns a function that gives the payload, or raises the error that pickling it has caused."""
-        outcome: futures.Future[Payload] = futures.Future()
-        try:
-            payload = self._encode(name, objects)
-        except pickle.PicklingError as error:
-            outcome.set_exception(error)
-            return outcome.result
-        return lambda: payload
 
 
 class _Future(futures.Future[T]):
@@ -237,6 +225,22 @@ class _Future(futures.Future[T]):
         except KeyboardInterrupt:
             self._dispatcher.kill_calls()
             raise
+
+
+def _encode(snapshot: Snapshot, name: str, objects: tuple[Any, ...]) -> Payload:
+    with _explaining_pickling_errors(f"the call of {name}"):
+        return snapshot.encode(objects)
+
+
+def _encode_now(snapshot: Snapshot, name: str, objects: tuple[Any, ...]) -> Callable[[], Payload]:
+    """Returns a function that gives the payload, or raises the error that pickling it has caused."""
+    outcome: futures.Future[Payload] = futures.Future()
+    try:
+        payload = _encode(snapshot, name, objects)
+    except pickle.PicklingError as error:
+        outcome.set_exception(error)
+        return outcome.result
+    return lambda: payload
 
 
 def _iterate_results(call: Call | None, deadline: float | None) -> Iterator[Any]:

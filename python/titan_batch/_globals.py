@@ -2,83 +2,110 @@
 
 from __future__ import annotations
 
+import contextlib
 import dis
+import functools
 import hashlib
 import io
 import pickle
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from types import CodeType
 
 from ._exceptions import describe
 from ._payload import Payload, PayloadWriter
-from ._pickling import CallPickler, is_private_generator, main_globals
+from ._pickling import CallPickler, GlobalsSelection, is_private_generator, main_globals
 from ._process import warn_once
 
 # The path of the script is different on each host.
 _WORKER_GLOBALS = frozenset({"__file__"})
 
 
-class CallEncoder:
-    """Creates the payloads of the initializer and of the calls. Each includes the globals that its functions use.
+class Snapshot:
+    """The globals at the time of a `submit` or `map`. It creates payloads, which include the globals that they use."""
 
-    A call must not overwrite what the initializer has set up. A global that the initializer assigns belongs to the
-    worker. One that it only reads, such as a dict that it fills, belongs to the worker until the client changes its own.
-    """
-
-    def __init__(self, writer: PayloadWriter, initializer_call: tuple[object, ...]) -> None:
+    def __init__(self, writer: PayloadWriter, initializer: Initializer | None) -> None:
         self._writer = writer
-        self._assigned = set(_WORKER_GLOBALS)
-        self._hashes: dict[str, bytes] = {}
-        self.initializer_payload = self.encode(initializer_call)
-        pickler = CallPickler(io.BytesIO(), self._is_kept, buffer_callback=lambda _: False)
-        pickler.dump(initializer_call)
-        self._assigned.update(name for function in pickler.main_functions for name in _assignments(function.__code__))
-        self._hashes = {name: self._hash(name) for name in pickler.sent_globals - self._assigned}
+        self._initializer = initializer
+        self.values = dict(main_globals())
+        self._payloads_by_names: dict[frozenset[str], Payload] = {}
+        self.sent_names: set[str] = set()
+        self.sent_code: set[CodeType] = set()
 
     def encode(self, objects: tuple[object, ...]) -> Payload:
-        used_globals: dict[str, object] = {}
+        selection = GlobalsSelection(self.values, is_included=lambda _: False)
+        payload = self._writer.write(objects, selection)
+        if not selection.used_names and not selection.code:
+            return payload
+        self.sent_code.update(selection.code)
+        names = frozenset(selection.used_names)
+        if names not in self._payloads_by_names:
+            self._payloads_by_names[names] = self._encode_globals(names)
+        return self._payloads_by_names[names] + payload
 
-        def record_use(name: str) -> bool:
-            used_globals[name] = main_globals().get(name)
-            return True
+    def omit_sent_globals(self) -> None:
+        """Prepares for payloads that will be appended to the earlier ones, as the items of a map are to its function."""
+        if self._payloads_by_names:
+            self._omitted_names.update(self.sent_names)
+            self._payloads_by_names.clear()
 
-        payload = self._writer.write(objects, record_use)
-        values = {name: used_globals[name] for name in sorted(used_globals) if not self._is_kept(name)}
-        return self._encode_globals(values) + payload if values else payload
+    @functools.cached_property
+    def _omitted_names(self) -> set[str]:
+        return self._initializer.find_kept_names(self.values) if self._initializer else set(_WORKER_GLOBALS)
 
-    def _encode_globals(self, values: dict[str, object]) -> Payload:
-        # The functions among the values add their own globals.
-        sent_names = set(values)
-
-        def is_omitted(name: str) -> bool:
-            if name not in sent_names and not self._is_kept(name):
-                sent_names.add(name)
-            return name not in sent_names
-
+    def _encode_globals(self, names: frozenset[str]) -> Payload:
+        omitted_names = self._omitted_names
+        # An object that the initializer has created may use any of its globals.
+        names = names.union(self._initializer.changed_names if self._initializer else ())
+        values = {name: self.values[name] for name in sorted(names - omitted_names) if name in self.values}
+        selection = GlobalsSelection(self.values, lambda name: name not in omitted_names, used_names=set(values))
         try:
-            payload = self._writer.write_globals(values, is_omitted)
+            payload = self._writer.write_globals(values, selection)
         except Exception:
-            _blame_global(sorted(sent_names))
+            for name in sorted(selection.used_names - omitted_names):
+                _hash_global(name, self.values)
             raise
-        for name in sent_names:
-            if is_private_generator(main_globals().get(name)):
-                warn_once(
-                    f"each worker gets a copy of {name}, so they all draw the same random numbers; "
-                    "create a generator in each call instead"
-                )
+        self.sent_code.update(selection.code)
+        for name in selection.used_names - omitted_names:
+            self.sent_names.add(name)
+            if is_private_generator(self.values[name]):
+                warn_once(f"calls get copies of {name}, so they repeat its random numbers; create one in each call")
         return payload
 
-    def _is_kept(self, name: str) -> bool:
-        initial_hash = self._hashes.get(name)
-        if initial_hash is not None and initial_hash != self._hash(name):
-            self._hashes.pop(name, None)
-        return name in self._hashes or name in self._assigned
 
-    def _hash(self, name: str) -> bytes:
-        return _hash_global(name, self._assigned.__contains__)
+class Initializer:
+    """Knows the globals that a call must not overwrite, because the initializer may have set them up.
+
+    A global that the initializer assigns belongs to the worker. One that it only reads, such as a dict that it fills,
+    belongs to the worker until the client changes its own.
+    """
+
+    def __init__(self, writer: PayloadWriter, function: Callable[..., object] | None, arguments: object) -> None:
+        snapshot = Snapshot(writer, initializer=None)
+        self.payload = snapshot.encode((function, arguments))
+        self._assigned_names = _WORKER_GLOBALS.union(*map(_assignments, snapshot.sent_code))
+        self._ids_and_hashes = {
+            name: (id(snapshot.values[name]), _hash_global(name, snapshot.values))
+            for name in snapshot.sent_names - self._assigned_names
+        }
+        self.changed_names: frozenset[str] = frozenset()
+
+    def find_kept_names(self, values: Mapping[str, object]) -> set[str]:
+        """Returns the globals that belong to the worker, and updates `changed_names`."""
+        for name, (initial_id, initial_hash) in list(self._ids_and_hashes.items()):
+            current_hash = None
+            with contextlib.suppress(pickle.PicklingError):
+                current_hash = _hash_global(name, values)
+            if current_hash != initial_hash:
+                self._ids_and_hashes.pop(name, None)
+                if current_hash is not None:
+                    self.changed_names |= {name}
+                if id(values.get(name)) == initial_id:
+                    warn_once(f"{name} has changed, so the workers lose whatever the initializer has stored in it")
+        return {*self._assigned_names, *self._ids_and_hashes}
 
 
-def _hash_global(name: str, is_omitted: Callable[[str], bool]) -> bytes:
+def _hash_global(name: str, values: Mapping[str, object]) -> bytes:
+    """Hashes one global, without the others that it uses. Raises an error with its name if it cannot be pickled."""
     digest = hashlib.sha256()
 
     def add_buffer(buffer: pickle.PickleBuffer) -> bool:
@@ -86,18 +113,12 @@ def _hash_global(name: str, is_omitted: Callable[[str], bool]) -> bytes:
         return False
 
     file = io.BytesIO()
-    CallPickler(file, is_omitted, add_buffer).dump(main_globals().get(name))
+    try:
+        CallPickler(file, GlobalsSelection(values, is_included=name.__eq__), add_buffer).dump(values.get(name))
+    except Exception as error:
+        raise pickle.PicklingError(f"it uses the global {name}: {describe(error)}") from error
     digest.update(file.getvalue())
     return digest.digest()
-
-
-def _blame_global(names: Iterable[str]) -> None:
-    """Raises an error that names the first of these globals that cannot be pickled by itself."""
-    for name in names:
-        try:
-            _hash_global(name, is_omitted=name.__ne__)
-        except Exception as error:
-            raise pickle.PicklingError(f"it uses the global {name}: {describe(error)}") from error
 
 
 def _assignments(code: CodeType) -> Iterator[str]:

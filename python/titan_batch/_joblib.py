@@ -8,7 +8,7 @@ from concurrent.futures import Future
 from typing import TYPE_CHECKING, Any
 
 import joblib  # type: ignore[import-untyped]
-from joblib._parallel_backends import AutoBatchingMixin  # type: ignore[import-untyped]
+from joblib._parallel_backends import AutoBatchingMixin, ParallelBackendBase  # type: ignore[import-untyped]
 
 from ._executor import function_name, run_joblib_batch
 
@@ -21,7 +21,7 @@ def use_executor(executor: Executor) -> contextlib.AbstractContextManager[object
     return context
 
 
-class _Backend(AutoBatchingMixin, joblib.ParallelBackendBase):  # type: ignore[misc]
+class _Backend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc]
     supports_retrieve_callback = True
 
     def __init__(self, executor: Executor) -> None:

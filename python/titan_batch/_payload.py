@@ -16,12 +16,12 @@ import mmap
 import os
 import pickle
 import weakref
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from ._pickling import CallPickler, main_globals
+from ._pickling import CallPickler, GlobalsSelection, main_globals
 
 # Less than this is cheaper to repeat in each call than to transfer as a file.
 _MIN_FILE_BYTES = 16 << 10
@@ -79,15 +79,15 @@ class PayloadWriter:
         # The next call probably needs these again, as arguments or as globals.
         self._latest_files: dict[str, tuple[_File, ...]] = {}
 
-    def write_globals(self, values: dict[str, object], is_omitted: Callable[[str], bool]) -> Payload:
+    def write_globals(self, values: dict[str, object], selection: GlobalsSelection) -> Payload:
         """Returns a payload that has no objects, but sets these globals of `__main__`."""
-        return self.write((values,), is_omitted, _GLOBALS_PREFIX)
+        return self.write((values,), selection, _GLOBALS_PREFIX)
 
-    def write(self, objects: tuple[Any, ...], is_omitted: Callable[[str], bool], prefix: str = "") -> Payload:
-        """Pickles `objects`, without the globals of `__main__` for which `is_omitted` returns true."""
-        segments, buffers = _dump([objects], is_omitted)
+    def write(self, objects: tuple[Any, ...], selection: GlobalsSelection, prefix: str = "") -> Payload:
+        """Pickles `objects`, with the selected globals of `__main__`."""
+        segments, buffers = _dump([objects], selection)
         if len(segments[0]) >= _MIN_FILE_BYTES:
-            segments, buffers = _dump([*self._find_large_objects(objects, is_omitted), objects], is_omitted)
+            segments, buffers = _dump([*self._find_large_objects(objects, selection), objects], selection)
         files: list[_File] = []
 
         def encode(content: memoryview) -> str:
@@ -101,11 +101,11 @@ class PayloadWriter:
             self._latest_files[prefix] = tuple(files)
         return Payload(prefix + text, tuple(files))
 
-    def _find_large_objects(self, objects: tuple[Any, ...], is_omitted: Callable[[str], bool]) -> list[object]:
+    def _find_large_objects(self, objects: tuple[Any, ...], selection: GlobalsSelection) -> list[object]:
         """Returns the objects that get a segment. A segment depends on those before it, so repeated ones go first."""
         ranked = []
         for candidate in {id(item): item for item in _search(objects, _MAX_SEARCH_DEPTH)}.values():
-            [segment], _ = _dump([candidate], is_omitted)
+            [segment], _ = _dump([candidate], selection)
             if len(segment) >= _MIN_FILE_BYTES:
                 is_new = hashlib.sha256(segment).digest() not in self._files_by_hash
                 ranked.append(((is_new, -len(segment)), candidate))
@@ -132,7 +132,7 @@ def _search(value: Any, depth: int) -> Iterator[object]:
         yield from _search(item, depth - 1)
 
 
-def _dump(objects: list[Any], is_omitted: Callable[[str], bool]) -> tuple[list[memoryview], list[memoryview]]:
+def _dump(objects: list[Any], selection: GlobalsSelection) -> tuple[list[memoryview], list[memoryview]]:
     """Returns a segment for each object, and the large buffers."""
     buffers: list[memoryview] = []
 
@@ -144,7 +144,7 @@ def _dump(objects: list[Any], is_omitted: Callable[[str], bool]) -> tuple[list[m
         return False
 
     file = io.BytesIO()
-    pickler = CallPickler(file, is_omitted, stays_in_segment)
+    pickler = CallPickler(file, selection, stays_in_segment)
     offsets = [0]
     for item in objects:
         pickler.dump(item)
@@ -159,8 +159,16 @@ class PayloadReader:
     def __init__(self, directory: Path) -> None:
         self._directory = directory
         self._loaded_globals: set[str] = set()
-        # The globals that payloads must not overwrite.
-        self.protected_names: set[str] = set()
+        # The globals to which a payload adds its own, and those among them that it must not overwrite.
+        self._base_globals = dict(main_globals())
+        self._protected_names: set[str] = set()
+
+    def run_initializer(self, text: str) -> None:
+        initializer, arguments = self.load(text)
+        old_globals = dict(main_globals())
+        initializer(*arguments)
+        self._base_globals = dict(main_globals())
+        self._protected_names = {name for name, value in main_globals().items() if old_globals.get(name) is not value}
 
     def load(self, text: str) -> tuple[Any, ...]:
         """Returns the objects. Sets the globals unless they were the last to be set, so that caches in them last."""
@@ -171,13 +179,18 @@ class PayloadReader:
         return sum((self._unpickle(item) for item in pickles if not item.startswith(_GLOBALS_PREFIX)), ())
 
     def _load_globals(self, pickles: list[str]) -> None:
-        protected = {name: value for name, value in main_globals().items() if name in self.protected_names}
+        current = main_globals()
+        protected = {name: current[name] for name in self._protected_names & current.keys()}
+        self._base_globals.update(protected)
         self._loaded_globals = set()
+        for name in current.keys() - self._base_globals.keys():
+            del current[name]
+        current.update(self._base_globals)
         try:
             for item in pickles:
-                main_globals().update(*self._unpickle(item.removeprefix(_GLOBALS_PREFIX)))
+                current.update(*self._unpickle(item.removeprefix(_GLOBALS_PREFIX)))
         finally:
-            main_globals().update(protected)
+            current.update(protected)
         self._loaded_globals = set(pickles)
 
     def _unpickle(self, text: str) -> Any:

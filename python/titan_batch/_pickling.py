@@ -10,8 +10,8 @@ import functools
 import importlib
 import io
 import sys
-import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
 from operator import attrgetter
 from pickle import PickleBuffer
 from types import CodeType, FunctionType
@@ -19,19 +19,19 @@ from typing import Any
 
 import cloudpickle  # type: ignore[import-untyped]
 
+from ._classes import reduce_received_class, reduce_sent_class
+
 PROTOCOL = 5
 BufferCallback = Callable[[PickleBuffer], bool]
 
 _CACHE_WRAPPER_TYPE: type[Any] = type(functools.cache(len))
+_SINGLE_DISPATCH_CODE = functools.singledispatch(len).__code__  # type: ignore[attr-defined]
 # The module and attribute of each generator behind functions such as `random.random`, by the name of its type.
 _DEFAULT_GENERATORS = {
     "Random": ("random", "_inst"),
     "RandomState": ("numpy.random.mtrand", "_rand"),
     "Generator": ("torch", "default_generator"),
 }
-# In a client, the classes that it has pickled by value, by ID. In a worker, the ID of each class that it has received.
-_sent_classes: dict[int, type] = {}
-_received_class_ids: weakref.WeakKeyDictionary[type, int] = weakref.WeakKeyDictionary()
 
 
 class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
@@ -40,8 +40,13 @@ class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
 
     def reducer_override(self, obj: Any) -> Any:
         # pickle would look for a cached function in the other process's `__main__`.
-        if type(obj) is _CACHE_WRAPPER_TYPE and (obj.__module__ == "__main__" or "<locals>" in obj.__qualname__):
+        if type(obj) is _CACHE_WRAPPER_TYPE and _is_from_script(obj):
             return _add_cache, (obj.__wrapped__, obj.cache_parameters())
+        # These two contain a lock or weak references.
+        if type(obj) is functools.cached_property:
+            return functools.cached_property, (obj.func,), {"attrname": obj.attrname}
+        if type(obj) is FunctionType and obj.__code__ is _SINGLE_DISPATCH_CODE and _is_from_script(obj):
+            return _add_dispatch, (dict(vars(obj)["registry"]),)
         # cloudpickle omits the file name, without which a traceback has no source lines.
         if type(obj) is CodeType:
             return _create_code, (obj.co_filename, *self.dispatch_table[CodeType](obj))
@@ -51,51 +56,61 @@ class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
         return super().reducer_override(obj)
 
 
-class CallPickler(_Pickler):
-    """Pickles what a client sends. It only names the globals of `__main__` for which `is_omitted` returns true."""
+@dataclass
+class GlobalsSelection:
+    """Decides which globals of `__main__` a pickle includes rather than names, and records what it uses."""
 
-    def __init__(
-        self, file: io.BytesIO, is_omitted: Callable[[str], bool], buffer_callback: BufferCallback | None = None
-    ) -> None:
+    values: Mapping[str, object]
+    is_included: Callable[[str], bool]
+    used_names: set[str] = field(default_factory=set)
+    # The code of the functions from `__main__` that the pickle includes.
+    code: set[CodeType] = field(default_factory=set)
+
+    def use(self, name: str) -> bool:
+        """Returns whether to include the value."""
+        self.used_names.add(name)
+        return self.is_included(name)
+
+    def is_global(self, definition: Any) -> bool:
+        """Returns true if a function or class can be found by its name."""
+        name, *attributes = definition.__qualname__.split(".")
+        found = self.values.get(name)
+        for attribute in attributes:
+            found = getattr(found, attribute, None)
+        return found is definition and definition.__module__ == "__main__"
+
+
+class CallPickler(_Pickler):
+    """Pickles what a client sends."""
+
+    def __init__(self, file: io.BytesIO, selection: GlobalsSelection, buffer_callback: BufferCallback) -> None:
         super().__init__(file, buffer_callback)
-        self._is_omitted = is_omitted
-        self.main_functions: list[FunctionType] = []
-        self.sent_globals: set[str] = set()
+        self._selection = selection
 
     def reducer_override(self, obj: Any) -> Any:
-        if isinstance(obj, (type, FunctionType, _CACHE_WRAPPER_TYPE)) and obj.__module__ == "__main__":
-            path = obj.__qualname__
-            if _is_attribute("__main__", path, obj) and self._is_omitted(path.partition(".")[0]):
-                return _import_attribute, ("__main__", path)
+        selection = self._selection
+        is_global = isinstance(obj, (type, FunctionType, _CACHE_WRAPPER_TYPE)) and selection.is_global(obj)
+        if is_global and not selection.use(obj.__qualname__.partition(".")[0]):
+            return _import_attribute, ("__main__", obj.__qualname__)
         # Writes to a copy of a NumPy memory map would be lost, so they must fail.
         if type(obj).__name__ == "memmap" and getattr(obj, "mode", None) in ("r+", "w+"):
             return _make_read_only, (obj.__array__(),)
         reduction = super().reducer_override(obj)
-        is_pickled_by_value = reduction is not NotImplemented and len(reduction) > 2
-        if not is_pickled_by_value:
-            return reduction
-        constructor, arguments, state, *rest = reduction
-        if isinstance(obj, type):
-            _sent_classes[id(obj)] = obj
-            return _receive_class, (id(obj), constructor, arguments), state, *rest
-        if obj.__globals__ is main_globals():
-            _, slots = state
-            slots["__globals__"] = {
-                name: value for name, value in slots["__globals__"].items() if not self._is_omitted(name)
-            }
-            self.main_functions.append(obj)
-            self.sent_globals.update(slots["__globals__"])
-            code, _, *other_arguments = arguments
-            return constructor, (code, _MAIN_GLOBALS, *other_arguments), state, *rest
+        is_pickled_by_value = reduction is not NotImplemented and len(reduction) > 3
+        if is_pickled_by_value and isinstance(obj, type):
+            return reduce_sent_class(obj, reduction)
+        if is_pickled_by_value and obj.__globals__ is main_globals():
+            constructor, (code, _, *other_arguments), (attributes, slots), *rest = reduction
+            names = [name for name in slots["__globals__"] if name in selection.values and selection.use(name)]
+            slots["__globals__"] = {name: selection.values[name] for name in names}
+            selection.code.add(code)
+            return constructor, (code, _MAIN_GLOBALS, *other_arguments), (attributes, slots), *rest
         return reduction
 
 
 class _ResultPickler(_Pickler):
     def reducer_override(self, obj: Any) -> Any:
-        # Sending a class back by value would replace the client's methods with copies that have the worker's globals.
-        if isinstance(obj, type) and obj in _received_class_ids:
-            return _find_sent_class, (_received_class_ids[obj],)
-        return super().reducer_override(obj)
+        return (isinstance(obj, type) and reduce_received_class(obj)) or super().reducer_override(obj)
 
 
 def dump_result(value: object) -> bytes:
@@ -114,14 +129,11 @@ def is_private_generator(value: object) -> bool:
 
 def _find_default_generator(value: object) -> tuple[str, str] | None:
     location = _DEFAULT_GENERATORS.get(type(value).__name__)
-    return location if location and _is_attribute(*location, value) else None
+    return location if location and getattr(sys.modules.get(location[0]), location[1], None) is value else None
 
 
-def _is_attribute(module: str, path: str, value: object) -> bool:
-    try:
-        return attrgetter(path)(sys.modules.get(module)) is value
-    except AttributeError:
-        return False
+def _is_from_script(function: Any) -> bool:
+    return function.__module__ == "__main__" or "<locals>" in function.__qualname__
 
 
 def main_globals() -> dict[str, Any]:
@@ -151,15 +163,12 @@ def _add_cache(function: Callable[..., Any], parameters: dict[str, Any]) -> Any:
     return functools.lru_cache(**parameters)(function)
 
 
+def _add_dispatch(functions_by_type: dict[type, Callable[..., Any]]) -> Any:
+    dispatcher = functools.singledispatch(functions_by_type[object])
+    for argument_type, function in functions_by_type.items():
+        dispatcher.register(argument_type, function)
+    return dispatcher
+
+
 def _create_code(file_name: str, constructor: Callable[..., CodeType], arguments: tuple[Any, ...]) -> CodeType:
     return constructor(*arguments).replace(co_filename=file_name)
-
-
-def _receive_class(class_id: int, constructor: Callable[..., type], arguments: tuple[Any, ...]) -> type:
-    received = constructor(*arguments)
-    _received_class_ids[received] = class_id
-    return received
-
-
-def _find_sent_class(class_id: int) -> type:
-    return _sent_classes[class_id]

@@ -14,7 +14,7 @@ from types import ModuleType
 
 from ._exceptions import describe
 from ._payload import PayloadReader
-from ._pickling import dump_result, main_globals
+from ._pickling import dump_result
 from ._reply import BROKEN, NO_FAILURE, RAISED, ReplyWriter
 
 
@@ -49,7 +49,7 @@ def serve(settings: Settings, bundle: str) -> None:
         # The client takes the last frame, so this one counts only if the process dies.
         replies.send_summary(BROKEN, "the initializer did not finish")
         try:
-            _run_initializer(settings.initializer, payloads)
+            payloads.run_initializer(settings.initializer)
         except BaseException as error:  # noqa: BLE001 - the client reports it
             initializer_error = error
         replies.send_summary(NO_FAILURE, "the initializer has finished")
@@ -76,14 +76,6 @@ def _set_up_process(settings: Settings, bundle: str) -> None:
     cores_per_worker = (os.cpu_count() or 1) // settings.slots if settings.slots else 1
     os.environ.setdefault("OMP_NUM_THREADS", str(max(cores_per_worker, 1)))
     faulthandler.enable()
-
-
-def _run_initializer(payload: str, payloads: PayloadReader) -> None:
-    initializer, arguments = payloads.load(payload)
-    old_globals = dict(main_globals())
-    initializer(*arguments)
-    # The client knows only the assignments that it can see in the code.
-    payloads.protected_names = {name for name, value in main_globals().items() if old_globals.get(name) is not value}
 
 
 def _run_call(name: str, payload: str, payloads: PayloadReader, settings: Settings, replies: ReplyWriter) -> bool:

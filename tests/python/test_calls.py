@@ -32,6 +32,43 @@ class Point:
         return Point(self.x * factor)
 
 
+class Planet(enum.Enum):
+    EARTH = (6, 4)
+
+    def __init__(self, mass, radius):
+        self.density = mass / radius
+
+
+class Slotted:
+    __slots__ = ("x",)
+
+
+PLUGINS = []
+
+
+class Plugin:
+    def __init_subclass__(cls, key):
+        PLUGINS.append((key, cls))
+
+    @functools.cached_property
+    def size(self):
+        return 3
+
+
+class FirstPlugin(Plugin, key="first"):
+    pass
+
+
+@functools.singledispatch
+def count_leaves(_):
+    return 1
+
+
+@count_leaves.register(list)
+def _(items):
+    return sum(map(count_leaves, items))
+
+
 class Buffer:
     """Is pickled like a NumPy array."""
 
@@ -77,6 +114,17 @@ class CallsTest(unittest.TestCase):
         self.assertEqual(point, Point(6))
         factor = 10
         self.assertEqual(point.scaled(), Point(60))
+
+    def test_definitions_of_the_script_behave_as_they_do_locally(self):
+        def pass_slots():
+            slotted = Slotted()
+            slotted.x = 1
+            return slotted
+
+        self.assertEqual(self.call(pass_slots).x, 1)
+        for call in (lambda: Planet.EARTH.density, lambda: PLUGINS, lambda: FirstPlugin().size, lambda: Planet.EARTH):
+            self.assertEqual(self.call(call), call())
+        self.assertEqual(self.call(count_leaves, [1, [2, 3]]), 3)
 
     def test_large_arguments_keep_their_identity(self):
         nodes = [[number] for number in range(20_000)]

@@ -10,6 +10,7 @@ import sys
 import threading
 import unittest
 from random import gauss
+from unittest import mock
 
 from support import write
 from titan_batch import Executor
@@ -53,6 +54,19 @@ class Options:
         return value is MISSING
 
 
+class Scaler:
+    weights = None
+
+    def scale(self, number):
+        return number * factor
+
+
+def set_up_scaler():
+    global model
+    model = Scaler()
+    Scaler.weights = "loaded"
+
+
 def use_lock():
     return lock.locked()
 
@@ -70,6 +84,36 @@ class GlobalsTest(unittest.TestCase):
             self.assertEqual(executor.submit(describe_worker).result(), (name, worker_state, 3, table))
             factor = 2
             self.assertEqual(executor.submit(describe_worker).result(), (name, worker_state, 2, table))
+
+    def test_changed_global_reaches_objects_of_the_initializer_without_replacing_them(self):
+        global factor
+        with Executor(initializer=set_up_scaler, slots=1) as executor:
+            for factor in (2, 3, 2):
+                self.assertEqual(executor.submit(lambda: model.scale(1)).result(), factor)
+                self.assertEqual(executor.submit(lambda: Scaler.weights).result(), "loaded")
+
+    def test_replacing_what_the_initializer_has_filled_causes_a_warning(self):
+        with Executor(initializer=load_model, initargs=["net"]) as executor, mock.patch.dict(state, rate=1):
+            with contextlib.redirect_stderr(io.StringIO()) as stderr:
+                self.assertEqual(executor.submit(lambda: state).result(), {"rate": 1})
+            self.assertIn("state has changed, so the workers lose", stderr.getvalue())
+
+    def test_items_of_a_map_get_the_globals_from_when_it_was_called(self):
+        global factor
+        with Executor(slots=1) as executor:
+            for function in (Scaler.scale, lambda scaler, number: scaler.scale(number)):
+                maps = {}
+                for factor in (1, 2, 3):
+                    maps[factor] = executor.map(function, [Scaler()] * 20, [1] * 20)
+                for expected, results in maps.items():
+                    self.assertEqual(list(results), [expected] * 20)
+
+    def test_deleted_global_or_attribute_is_deleted_in_the_worker(self):
+        call = lambda: (max(1, 2), hasattr(Scaler, "bias"))
+        with Executor(slots=1) as executor:
+            with mock.patch.dict(globals(), max=min), mock.patch.object(Scaler, "bias", 0, create=True):
+                self.assertEqual(executor.submit(call).result(), (1, True))
+            self.assertEqual(executor.submit(call).result(), (2, False))
 
     def test_initializer_may_assign_through_globals(self):
         with Executor(initializer=lambda: globals().update(model="net")) as executor:
@@ -107,7 +151,7 @@ class GlobalsTest(unittest.TestCase):
         with Executor(slots=1) as executor, contextlib.redirect_stderr(io.StringIO()) as stderr:
             numbers = [executor.submit(lambda: generator.random()).result() for _ in range(3)]
         self.assertEqual(numbers, [generator.random() for _ in range(3)])
-        self.assertEqual(stderr.getvalue().count("each worker gets a copy of generator"), 1)
+        self.assertEqual(stderr.getvalue().count("calls get copies of generator"), 1)
 
     def test_pickling_error_names_the_global(self):
         with Executor() as executor, self.assertRaisesRegex(pickle.PicklingError, "use_lock: it uses the global lock"):
