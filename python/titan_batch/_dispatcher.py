@@ -21,7 +21,7 @@ from typing import Any
 
 from ._payload import Payload
 from ._process import TitanProcess, print_text, warn_once
-from ._reply import BROKEN, Reply, WorkerError
+from ._reply import RAISED, READY, Reply, WorkerError
 
 # How long Titan may take to commit and report a task, in addition to the shortest delay that was measured.
 _DELAY_MARGIN_S = 0.05
@@ -259,9 +259,9 @@ class Dispatcher:
             return reply.load_result(name)
         if record["state"] == "CANCELLED":
             raise CancelledError(f"{name} was stopped")
-        if reply is not None and reply.failure_kind:
+        if reply is not None and reply.state != READY:
             error = reply.load_failure(name, record["host"], record["reason"])
-            if reply.failure_kind == BROKEN and self._error is None:
+            if reply.state != RAISED and self._error is None:
                 # The program may never look at its futures. The standard executors use the same logger.
                 logging.getLogger("concurrent.futures").critical("%s", error)
                 self.terminate(_copy(error))

@@ -1,7 +1,7 @@
 """Carries the outcome of a call from the worker to the client, amid what the call prints.
 
 The worker writes *frames*: a random marker, and the rest of the line. Those on stdout hold the pickled result or
-exception, in Base64. After a failure, a frame on stderr has its kind and a summary, which `titan status` shows too.
+exception, in Base64. Those on stderr have a state and a summary, which `titan report` shows too. The last one counts.
 """
 
 from __future__ import annotations
@@ -19,10 +19,12 @@ from typing import Any
 
 from ._exceptions import describe, dump_exception
 
-# The kinds of failure: the call has raised an exception, or the worker can run no calls. `_bootstrap` writes one too.
+# The states: the initializer is running, the worker is ready, the call has raised an exception, or the worker can run no
+# calls. `_bootstrap` writes the last one too.
+STARTING = "starting"
+READY = "ready"
 RAISED = "raised"
 BROKEN = "broken"
-NO_FAILURE = ""
 
 _MAX_SUMMARY_CHARS = 100
 # Output without a line ending is printed once it has this length.
@@ -55,15 +57,15 @@ class ReplyWriter:
         for start in range(0, len(data), frame_bytes):
             os.write(self._stdout, self._marker + base64.b64encode(data[start : start + frame_bytes]) + b"\n")
 
-    def send_failure(self, kind: str, error: BaseException) -> None:
+    def send_failure(self, state: str, error: BaseException) -> None:
         # The first entry of the traceback is the worker's own.
         entries = error.__traceback__ and error.__traceback__.tb_next
         text = "".join(traceback.format_exception(type(error), error, entries))
         self.send_data(pickle.dumps((text, dump_exception(error))))
-        self.send_summary(kind, " ".join(describe(error).split())[:_MAX_SUMMARY_CHARS])
+        self.send_state(state, " ".join(describe(error).split())[:_MAX_SUMMARY_CHARS])
 
-    def send_summary(self, kind: str, summary: str) -> None:
-        os.write(self._stderr, self._marker + f"{kind} {summary}\n".encode(errors="replace"))
+    def send_state(self, state: str, summary: str) -> None:
+        os.write(self._stderr, self._marker + f"{state} {summary}\n".encode(errors="replace"))
 
 
 class Reply:
@@ -74,8 +76,8 @@ class Reply:
         self._print_output = print_output
         self._held = {"stdout": b"", "stderr": b""}
         self._data = bytearray()
-        self.failure_kind = NO_FAILURE
-        self._failure_summary = ""
+        self.state = READY
+        self._summary = ""
 
     def add(self, stream: str, chunk: bytes) -> None:
         pending = self._held[stream] + chunk
@@ -89,7 +91,7 @@ class Reply:
         if stream == "stdout":
             self._data += base64.b64decode(b"".join(frames))
         elif frames:
-            self.failure_kind, _, self._failure_summary = frames[-1].decode().partition(" ")
+            self.state, _, self._summary = frames[-1].decode().partition(" ")
         self._print_output(stream, b"".join(parts[::2]))
 
     def finish(self) -> None:
@@ -103,17 +105,19 @@ class Reply:
             raise pickle.UnpicklingError(f"cannot unpickle the result of {name}: {describe(error)}") from error
 
     def load_failure(self, name: str, host: str, reason: str) -> BaseException:
+        if self.state == STARTING:
+            return BrokenExecutor(f"the initializer did not finish on {host}: {reason}")
         if not self._data:
-            return BrokenExecutor(f"cannot start a worker on {host}: {self._failure_summary} ({reason})")
+            return BrokenExecutor(f"cannot start a worker on {host}: {self._summary}")
         text, pickled_error = pickle.loads(self._data)
         error: BaseException
-        if self.failure_kind == BROKEN:
-            error = BrokenExecutor(f"the initializer failed on {host}: {self._failure_summary}")
+        if self.state == BROKEN:
+            error = BrokenExecutor(f"the initializer failed on {host}: {self._summary}")
         else:
             try:
                 error = pickle.loads(pickled_error)
             except Exception as cause:  # noqa: BLE001 - unpickling runs the user's code
-                message = f"{name} raised {self._failure_summary}, which cannot be unpickled: {describe(cause)}"
+                message = f"{name} raised {self._summary}, which cannot be unpickled: {describe(cause)}"
                 error = pickle.UnpicklingError(message)
         error.__cause__ = RemoteTraceback(f"in {name} on {host}\n{_add_source_lines(text).rstrip()}")
         return error

@@ -15,7 +15,7 @@ from types import ModuleType
 from ._exceptions import describe
 from ._payload import PayloadReader
 from ._pickling import dump_result
-from ._reply import BROKEN, NO_FAILURE, RAISED, ReplyWriter
+from ._reply import BROKEN, RAISED, READY, STARTING, ReplyWriter
 
 
 @dataclass(frozen=True)
@@ -46,13 +46,12 @@ def serve(settings: Settings, bundle: str) -> None:
     payloads = PayloadReader(Path(bundle).parent)
     initializer_error = None
     if settings.initializer is not None:
-        # The client takes the last frame, so this one counts only if the process dies.
-        replies.send_summary(BROKEN, "the initializer did not finish")
+        replies.send_state(STARTING, "the initializer")
         try:
             payloads.run_initializer(settings.initializer)
         except BaseException as error:  # noqa: BLE001 - the client reports it
             initializer_error = error
-        replies.send_summary(NO_FAILURE, "the initializer has finished")
+        replies.send_state(READY, "for calls")
     with open(channel, "rb") as tasks:
         for line in tasks:
             name, payload, *_ = line.decode(errors="replace").rstrip("\n").split("\t")

@@ -129,7 +129,7 @@ class FailuresTest(unittest.TestCase):
 
     def test_crash_in_the_initializer_breaks_the_executor(self):
         with Executor(initializer=os._exit, initargs=[3]) as executor, self.assertLogs("concurrent.futures"):
-            message = r"the initializer did not finish \(exit 3\)"
+            message = "the initializer did not finish on localhost: exit 3"
             self.assertRaisesRegex(BrokenExecutor, message, executor.submit(abs, 1).result)
 
     def test_crash_after_the_initializer_fails_one_call(self):
