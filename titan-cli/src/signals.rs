@@ -5,6 +5,7 @@ use std::sync::{Arc, OnceLock};
 use std::task::Poll;
 use std::{future, io, thread};
 
+use rustix::event::{PollFd, PollFlags, poll};
 use titan_config::Error;
 use titan_platform::signals::is_ignored;
 use titan_store::shutdown;
@@ -13,7 +14,6 @@ use titan_system::boxed;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::oneshot;
 
-use crate::output::streams::wait_until_stdout_is_closed;
 use crate::panic_hook;
 
 /// The flag that makes the signal handlers emulate the default actions. Created by [`register_handlers`].
@@ -79,6 +79,12 @@ impl SignalListener {
         }));
         Ok(receiver)
     }
+}
+
+/// Blocks until the reader of stdout has closed its pipe or socket. Never returns if stdout is a file.
+fn wait_until_stdout_is_closed() {
+    let stdout = io::stdout();
+    while poll(&mut [PollFd::new(&stdout, PollFlags::HUP)], None) == Err(rustix::io::Errno::INTR) {}
 }
 
 fn handled_signals() -> impl Iterator<Item = (SignalKind, ShutdownReason)> {

@@ -8,4 +8,4 @@
 mod kernel_stream;
 pub(crate) mod replay;
 pub(crate) mod reporter;
-pub(crate) mod streams;
+mod streams;

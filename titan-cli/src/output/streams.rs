@@ -175,12 +175,6 @@ fn is_disconnection(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::BrokenPipe | io::ErrorKind::ConnectionReset)
 }
 
-/// Blocks until the reader of stdout has closed its pipe or socket. Never returns if stdout is a file.
-pub(crate) fn wait_until_stdout_is_closed() {
-    let stdout = io::stdout();
-    while poll(&mut [PollFd::new(&stdout, PollFlags::HUP)], None) == Err(rustix::io::Errno::INTR) {}
-}
-
 /// Treats a broken pipe on stderr as a successful write, and prefixes unexpected stdout errors with `stdout:`.
 fn map_write_error(channel: CaptureChannel, result: io::Result<usize>, requested_bytes: usize) -> io::Result<usize> {
     result.or_else(|error| match (channel, error.kind()) {
