@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import contextlib
 import enum
+import gc
 import weakref
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any, NamedTuple
 
 
@@ -30,7 +31,8 @@ def reduce_sent_class(cls: type, reduction: tuple[Any, ...]) -> tuple[Any, ...]:
             name: {key: value for key, value in vars(member).items() if not (key.startswith("_") and key.endswith("_"))}
             for name, member in dict[str, Any](cls.__members__).items()
         }
-    elif "__slots__" in vars(cls):
+    # A named tuple sets its own `__slots__`.
+    elif "__slots__" in vars(cls) and not issubclass(cls, tuple):
         metaclass, name, bases, namespace, *rest = arguments
         arguments = (metaclass, name, bases, {**namespace, "__slots__": vars(cls)["__slots__"]}, *rest)
     skeleton_call = (id(cls), cls.__bases__, create_skeleton, arguments)
@@ -41,6 +43,17 @@ def reduce_received_class(cls: type) -> tuple[Any, ...] | None:
     """Sending a class back by value would replace the client's methods with copies that have the worker's globals."""
     origin = _received_classes.get(cls)
     return origin and (_find_sent_class, (origin.class_id,))
+
+
+def order_subclasses(classes: Sequence[type]) -> dict[str, object]:
+    """Makes `__subclasses__()` list the classes in this order, and returns them by name."""
+    if classes:
+        # cloudpickle creates and discards a duplicate of each class that it has received before.
+        gc.collect()
+    for cls in classes:
+        # This moves the class to the end of its bases' lists.
+        type.__setattr__(cls, "__bases__", cls.__bases__)
+    return {cls.__name__: cls for cls in classes}
 
 
 def _receive_class(class_id: int, bases: tuple[type, ...], create: Callable[..., type], arguments: Any) -> type:

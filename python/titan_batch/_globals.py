@@ -7,10 +7,13 @@ import dis
 import functools
 import hashlib
 import io
+import operator
 import pickle
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from dataclasses import dataclass
 from types import CodeType
 
+from ._classes import order_subclasses
 from ._exceptions import describe
 from ._payload import Payload, PayloadWriter
 from ._pickling import CallPickler, GlobalsSelection, is_private_generator, main_globals
@@ -37,9 +40,9 @@ class Snapshot:
         if not selection.used_names and not selection.code:
             return payload
         self.sent_code.update(selection.code)
-        names = frozenset(selection.used_names)
+        names = frozenset(selection.used_names).union(_listed_subclasses(selection))
         if names not in self._payloads_by_names:
-            self._payloads_by_names[names] = self._encode_globals(names)
+            self._payloads_by_names[names] = self._encode_globals(names, selection.code)
         return self._payloads_by_names[names] + payload
 
     def omit_sent_globals(self) -> None:
@@ -52,24 +55,44 @@ class Snapshot:
     def _omitted_names(self) -> set[str]:
         return self._initializer.find_kept_names(self.values) if self._initializer else set(_WORKER_GLOBALS)
 
-    def _encode_globals(self, names: frozenset[str]) -> Payload:
+    def _encode_globals(self, names: frozenset[str], code: set[CodeType]) -> Payload:
         omitted_names = self._omitted_names
         # An object that the initializer has created may use any of its globals.
         names = names.union(self._initializer.changed_names if self._initializer else ())
         values = {name: self.values[name] for name in sorted(names - omitted_names) if name in self.values}
-        selection = GlobalsSelection(self.values, lambda name: name not in omitted_names, used_names=set(values))
+        selection = GlobalsSelection(self.values, lambda name: name not in omitted_names, set(values), set(code))
         try:
-            payload = self._writer.write_globals(values, selection)
+            payload = self._writer.write_globals(values, _IndirectGlobals(selection, set(values)), selection)
         except Exception:
             for name in sorted(selection.used_names - omitted_names):
                 _hash_global(name, self.values)
             raise
         self.sent_code.update(selection.code)
+        if self._initializer and _uses_name(selection.code, "globals"):
+            warn_once("a call uses globals(), which in a worker has only the globals that the call's code names")
         for name in selection.used_names - omitted_names:
             self.sent_names.add(name)
             if is_private_generator(self.values[name]):
                 warn_once(f"calls get copies of {name}, so they repeat its random numbers; create one in each call")
         return payload
+
+
+@dataclass
+class _IndirectGlobals:
+    """Unpickles as a dict of the globals that the pickle has used so far, such as the class of a global object."""
+
+    selection: GlobalsSelection
+    assigned_names: set[str]
+
+    def __reduce__(self) -> tuple[Callable[..., object], tuple[object, ...]]:
+        selection = self.selection
+        subclasses = _listed_subclasses(selection)
+        names = sorted(selection.used_names.union(subclasses) - self.assigned_names)
+        values = {name: selection.values[name] for name in names if selection.use(name)}
+        if not values:
+            return order_subclasses, (list(subclasses.values()),)
+        # These values may use further globals.
+        return operator.or_, (values, _IndirectGlobals(selection, self.assigned_names.union(values)))
 
 
 class Initializer:
@@ -119,6 +142,20 @@ def _hash_global(name: str, values: Mapping[str, object]) -> bytes:
         raise pickle.PicklingError(f"it uses the global {name}: {describe(error)}") from error
     digest.update(file.getvalue())
     return digest.digest()
+
+
+def _listed_subclasses(selection: GlobalsSelection) -> dict[str, type]:
+    """Returns the derived classes of the script if the code may find them with `__subclasses__()`."""
+    if not _uses_name(selection.code, "__subclasses__"):
+        return {}
+    classes = (value for value in selection.values.values() if isinstance(value, type) and selection.is_global(value))
+    return {cls.__name__: cls for cls in classes if cls.__bases__ != (object,) and "." not in cls.__qualname__}
+
+
+def _uses_name(constants: Iterable[object], name: str) -> bool:
+    """Returns true if any code among the constants uses a global or an attribute with this name."""
+    codes = (constant for constant in constants if isinstance(constant, CodeType))
+    return any(name in code.co_names or _uses_name(code.co_consts, name) for code in codes)
 
 
 def _assignments(code: CodeType) -> Iterator[str]:

@@ -79,15 +79,18 @@ class PayloadWriter:
         # The next call probably needs these again, as arguments or as globals.
         self._latest_files: dict[str, tuple[_File, ...]] = {}
 
-    def write_globals(self, values: dict[str, object], selection: GlobalsSelection) -> Payload:
-        """Returns a payload that has no objects, but sets these globals of `__main__`."""
-        return self.write((values,), selection, _GLOBALS_PREFIX)
+    def write_globals(self, values: dict[str, object], more_values: object, selection: GlobalsSelection) -> Payload:
+        """Returns a payload that has no objects, but sets globals of `__main__`. `more_values` unpickles as a dict."""
+        return self._write((values, more_values), values, selection, _GLOBALS_PREFIX)
 
-    def write(self, objects: tuple[Any, ...], selection: GlobalsSelection, prefix: str = "") -> Payload:
+    def write(self, objects: tuple[Any, ...], selection: GlobalsSelection) -> Payload:
         """Pickles `objects`, with the selected globals of `__main__`."""
+        return self._write(objects, objects, selection, "")
+
+    def _write(self, objects: tuple[Any, ...], searched: object, selection: GlobalsSelection, prefix: str) -> Payload:
         segments, buffers = _dump([objects], selection)
         if len(segments[0]) >= _MIN_FILE_BYTES:
-            segments, buffers = _dump([*self._find_large_objects(objects, selection), objects], selection)
+            segments, buffers = _dump([*self._find_large_objects(searched, selection), objects], selection)
         files: list[_File] = []
 
         def encode(content: memoryview) -> str:
@@ -101,7 +104,7 @@ class PayloadWriter:
             self._latest_files[prefix] = tuple(files)
         return Payload(prefix + text, tuple(files))
 
-    def _find_large_objects(self, objects: tuple[Any, ...], selection: GlobalsSelection) -> list[object]:
+    def _find_large_objects(self, objects: object, selection: GlobalsSelection) -> list[object]:
         """Returns the objects that get a segment. A segment depends on those before it, so repeated ones go first."""
         ranked = []
         for candidate in {id(item): item for item in _search(objects, _MAX_SEARCH_DEPTH)}.values():
@@ -188,7 +191,8 @@ class PayloadReader:
         current.update(self._base_globals)
         try:
             for item in pickles:
-                current.update(*self._unpickle(item.removeprefix(_GLOBALS_PREFIX)))
+                for values in self._unpickle(item.removeprefix(_GLOBALS_PREFIX)):
+                    current.update(values)
         finally:
             current.update(protected)
         self._loaded_globals = set(pickles)

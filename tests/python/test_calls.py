@@ -10,6 +10,7 @@ import pickle
 import subprocess
 import sys
 import threading
+import typing
 import unittest
 from pathlib import Path
 
@@ -17,6 +18,11 @@ from support import titan, titan_json, wait_for_file, wait_until
 from titan_batch import Executor
 
 factor = 2
+
+
+class Pair(typing.NamedTuple):
+    left: int
+    right: int = 2
 
 
 class Color(enum.Enum):
@@ -122,6 +128,7 @@ class CallsTest(unittest.TestCase):
             return slotted
 
         self.assertEqual(self.call(pass_slots).x, 1)
+        self.assertEqual(self.call(lambda pair: pair._replace(left=pair.right), Pair(1)), Pair(2, 2))
         for call in (lambda: Planet.EARTH.density, lambda: PLUGINS, lambda: FirstPlugin().size, lambda: Planet.EARTH):
             self.assertEqual(self.call(call), call())
         self.assertEqual(self.call(count_leaves, [1, [2, 3]]), 3)

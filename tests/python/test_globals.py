@@ -61,6 +61,9 @@ class Scaler:
         return number * factor
 
 
+options = Options()
+
+
 def set_up_scaler():
     global model
     model = Scaler()
@@ -137,6 +140,34 @@ class GlobalsTest(unittest.TestCase):
                 self.assertTrue(executor.submit(is_missing).result())
                 self.assertTrue(executor.submit(Options().is_missing).result())
                 self.assertTrue(executor.submit(Options.is_missing, None).result())
+
+    def test_class_of_a_global_object_is_also_that_of_arguments(self):
+        call = lambda other: type(other) is type(options)
+        for initializer in (None, lambda: options):
+            with Executor(initializer=initializer, slots=1) as executor:
+                self.assertEqual(list(executor.map(call, [Options(), Scaler()])), [True, False])
+                self.assertTrue(executor.submit(call, Options()).result())
+
+    def test_call_lists_the_subclasses_of_the_script_in_order(self):
+        # A script of its own, because the derived classes of this one use globals that cannot be pickled.
+        script = """
+import titan_batch
+class Plugin:
+    names = classmethod(lambda cls: [subclass.__name__ for subclass in cls.__subclasses__()])
+class Writer(Plugin): pass
+class Reader(dict, Plugin): pass
+for call in (Plugin.names, lambda: [subclass.__name__ for subclass in Plugin.__subclasses__()]):
+    with titan_batch.Executor(slots=1) as executor:
+        executor.submit(Reader).result()
+        print(*executor.submit(call).result(), *next(executor.map(lambda call: call(), [call])))
+"""
+        output = subprocess.check_output([sys.executable, "-c", script], text=True)
+        self.assertEqual(output.split(), ["Writer", "Reader"] * 4)
+
+    def test_lookup_in_globals_causes_a_warning(self):
+        with Executor(slots=1) as executor, contextlib.redirect_stderr(io.StringIO()) as stderr:
+            executor.submit(lambda: globals().get("factor")).result()
+        self.assertIn("a call uses globals()", stderr.getvalue())
 
     def test_default_generator_belongs_to_the_worker(self):
         def draw(seed):
