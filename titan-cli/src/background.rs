@@ -281,8 +281,10 @@ impl BackgroundProcess {
                 None => {}
             }
             let is_healthy_or_queued = |worker: &WorkerProgress| {
-                // The second element is `true` for a quarantined host.
-                matches!(HostStatus::from_name(&worker.state), (HostStatus::Healthy | HostStatus::Queued, false))
+                matches!(
+                    worker.state,
+                    HostStatus::Healthy | HostStatus::Draining | HostStatus::Drained | HostStatus::Queued
+                )
             };
             let has_usable_host =
                 BatchProgress::read(&path).is_some_and(|progress| progress.workers.iter().any(is_healthy_or_queued));

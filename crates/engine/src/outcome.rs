@@ -4,8 +4,8 @@
 
 use std::io;
 
+use titan_manager::journal::recovered::ManagerExit;
 use titan_manager::{BatchCompletion, FinishReason};
-use titan_store::dir::BatchExit;
 use titan_store::end_marker::BatchLifecycle;
 use titan_store::shutdown::ShutdownReason;
 
@@ -91,12 +91,12 @@ impl BatchOutcome {
     }
 }
 
-/// Returns the exit record to store for a run. Returns `None` if the batch was detached or did not finish. Also returns
+/// Returns the exit record to store for a run, and the state of the batch if that exit is final. Returns `None` if the batch was detached or did not finish. Also returns
 /// `None` after a write error or a bug, when only the journal can be trusted.
 ///
 /// `hosts_never_usable` means that no host has ever been usable, and that waiting would not help. The batch is then
 /// marked as final, so that `titan resume` does not select it by default.
-pub fn exit_record(report: &RunReport, hosts_never_usable: bool) -> Option<BatchExit> {
+pub fn exit_record(report: &RunReport, hosts_never_usable: bool) -> Option<(ManagerExit, BatchLifecycle)> {
     let outcome = BatchOutcome::from_report(report);
     let completion = report.completion.filter(|_| report.write_error.is_none())?;
     let is_resumable = match outcome {
@@ -112,7 +112,8 @@ pub fn exit_record(report: &RunReport, hosts_never_usable: bool) -> Option<Batch
         _ => BatchLifecycle::Failed,
     };
     let is_final = report.is_cancelled() || !is_resumable;
-    Some(BatchExit { completion, exit_code: outcome.exit_code(), is_final, state, ended_at_ms: report.finished_at_ms })
+    let at_ms = report.finished_at_ms.unwrap_or_else(titan_system::now_ms);
+    Some((ManagerExit { completion, exit_code: outcome.exit_code(), is_final, at_ms }, state))
 }
 
 #[cfg(test)]
@@ -136,7 +137,7 @@ mod tests {
 
     /// Returns the exit code, state and finality from the run's exit record.
     fn recorded_exit(report: &RunReport, hosts_never_usable: bool) -> Option<(u8, BatchLifecycle, bool)> {
-        exit_record(report, hosts_never_usable).map(|record| (record.exit_code, record.state, record.is_final))
+        exit_record(report, hosts_never_usable).map(|(exit, state)| (exit.exit_code, state, exit.is_final))
     }
 
     #[test]

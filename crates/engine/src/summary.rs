@@ -6,11 +6,14 @@ use std::time::{Duration, Instant};
 use kernels::SinkReport;
 use serde_json::{Map, Value, json};
 use titan_manager::BatchCompletion;
+use titan_manager::journal::HostCounts;
 use titan_store::failures::FailureGroup;
+use titan_store::job_progress::JobList;
 use titan_store::json;
 use titan_store::naming::TaskNaming;
 use titan_store::shutdown::ShutdownReason;
 
+use crate::driver::BatchTotals;
 use crate::outcome::BatchOutcome;
 use crate::tally::files::FileSummary;
 use crate::tally::{BatchTally, HostTally, WallTimeBreakdown};
@@ -21,7 +24,7 @@ pub struct RunSummary<'a> {
     pub outcome: BatchOutcome,
     /// The manager's final task counts, or `None` if the batch did not finish.
     pub completion: Option<BatchCompletion>,
-    /// The statistics that were collected during the run.
+    pub totals: &'a BatchTotals,
     pub tally: &'a BatchTally,
     pub naming: &'a TaskNaming,
     pub ended_at: Instant,
@@ -31,8 +34,6 @@ pub struct RunSummary<'a> {
 
 /// The part of a summary that is known only to the process that delivers the results.
 pub struct DeliverySummary<'a> {
-    /// Number of tasks whose results were reused from an earlier batch.
-    pub reused_tasks: u64,
     /// The kernel's statistics, if the batch ran a kernel.
     pub kernel_report: Option<&'a SinkReport>,
     /// How long the outputs of kernels took to finish after the last task.
@@ -49,12 +50,17 @@ impl RunSummary<'_> {
 
     pub fn phases(&self) -> WallTimeBreakdown {
         let encoding_time = self.delivery.as_ref().map_or(Duration::ZERO, |delivery| delivery.encoding_time);
-        self.tally.wall_time_breakdown(self.ended_at, encoding_time)
+        self.tally.wall_time_breakdown(self.ended_at, encoding_time, self.totals.attempt_overhead)
+    }
+
+    pub fn jobs(&self) -> JobList {
+        JobList::new(self.naming, &self.totals.final_job_counts, &self.totals.counters, &|_| Vec::new())
     }
 
     /// Returns the summary as one line of JSON.
     pub fn to_json(&self) -> String {
         let tally = self.tally;
+        let BatchTotals { counters, failure_groups, .. } = self.totals;
         let (completed, failed, cancelled) = self
             .completion
             .map_or((tally.completed_count, 0, 0), |counts| (counts.completed, counts.failed, counts.cancelled));
@@ -70,22 +76,23 @@ impl RunSummary<'_> {
             "state": state,
             "exit_code": self.outcome.exit_code(),
             "tasks": { "completed": completed, "failed": failed, "cancelled": cancelled },
-            "retries": tally.retry_count,
+            "jobs": self.jobs().to_json(),
+            "retries": counters.retry_count(),
             "transfer": {
                 "sent_bytes": tally.total_traffic().sent_bytes,
                 "received_bytes": tally.total_traffic().received_bytes,
                 "link_was_bottleneck": tally.was_link_bottleneck(self.ended_at),
             },
             "seconds": self.elapsed_seconds(),
-            "hosts": tally.current_hosts().map(host_json).collect::<Vec<_>>(),
-            "failures": tally.failure_groups.as_slice().iter().map(|group| failure_json(group, self.naming)).collect::<Vec<_>>(),
+            "hosts": tally.current_hosts().map(|(id, host)| host_json(host, counters.host(id))).collect::<Vec<_>>(),
+            "failures": failure_groups.as_slice().iter().map(|group| failure_json(group, self.naming)).collect::<Vec<_>>(),
         });
-        if let Some(DeliverySummary { reused_tasks, kernel_report, output_paths, files, .. }) = self.delivery {
+        if let Some(DeliverySummary { kernel_report, output_paths, files, .. }) = self.delivery {
             let phases = self.phases();
             let totals = kernel_report.iter().flat_map(|report| &report.totals);
-            summary["reused"] = reused_tasks.into();
+            summary["reused"] = counters.reused_count().into();
             // The same count under a second key, which the JSON schema also includes.
-            summary["kept"] = reused_tasks.into();
+            summary["kept"] = counters.reused_count().into();
             summary["phases"] = json!({
                 "start_up": phases.startup.as_secs_f64(),
                 "compute": phases.compute.as_secs_f64(),
@@ -103,10 +110,10 @@ impl RunSummary<'_> {
     }
 }
 
-fn host_json(host: &HostTally) -> Value {
+fn host_json(host: &HostTally, counts: HostCounts) -> Value {
     let (reason, hint) = host.last_error.clone().map_or((None, None), |(reason, hint)| (Some(reason), hint));
     json!({
-        "host": host.name, "state": host.state_name(), "completed": host.completed_count, "faults": host.fault_count,
+        "host": host.name, "state": host.status(), "completed": counts.completed, "faults": counts.faults,
         "sent_bytes": host.agent_binary_upload_bytes, "reason": reason, "hint": hint,
     })
 }

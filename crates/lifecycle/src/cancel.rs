@@ -22,7 +22,7 @@ use titan_proto::id::Epoch;
 use titan_spec::batch::output::{LineTag, OutputOrder, OutputSettings, TaskOutputMode, Verbosity};
 use titan_spec::batch::{Batch, Job};
 use titan_store::detached::DetachRecord;
-use titan_store::dir::{BatchDir, BatchExit, OpenedBatch};
+use titan_store::dir::{BatchDir, OpenedBatch};
 use titan_store::end_marker::{BatchLifecycle, EndMarker};
 use titan_store::history::HistoryReader;
 use titan_store::request::BatchRequest;
@@ -190,14 +190,7 @@ impl BatchHandle {
                 local_entry_count,
             )?;
         }
-        let &EndMarker { completion, exit_code, state, at_ms } = end_marker;
-        opened.directory.record_exit(BatchExit {
-            completion,
-            exit_code,
-            is_final: true,
-            state,
-            ended_at_ms: Some(at_ms),
-        })?;
+        opened.directory.record_exit(end_marker.exit(), end_marker.state)?;
         let messages = [vec![self.describe_outcome(end_marker)], self.describe_retained_files()].concat();
         let text: String = messages.iter().map(|message| format!("titan: {message}\n")).collect();
         saved_output::append_seen_messages(&self.stored.path, &text)?;
@@ -244,10 +237,7 @@ impl BatchHandle {
             directory.journal().append([JournalEntry::CancelRequested], None);
             directory.keep_unprinted_results().map_err(cancel_error)?;
         }
-        let EndMarker { state, exit_code, at_ms, .. } = end_marker;
-        directory
-            .record_exit(BatchExit { completion, exit_code, is_final: true, state, ended_at_ms: Some(at_ms) })
-            .map_err(cancel_error)?;
+        directory.record_exit(end_marker.exit(), end_marker.state).map_err(cancel_error)?;
         Ok(end_marker)
     }
 

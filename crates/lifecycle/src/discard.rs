@@ -3,7 +3,6 @@
 use titan_config::Error;
 use titan_engine::runtime::block_on;
 use titan_store::detached::DetachRecord;
-use titan_store::dir::BatchExit;
 use titan_store::end_marker::EndMarker;
 use titan_store::lock;
 
@@ -41,9 +40,7 @@ impl BatchHandle {
             self.store().open_for_transfer(&self.stored, &|legacy| self.frontend.convert_legacy_hosts(legacy))?;
         let Some(detach_record) = DetachRecord::read(&self.stored.path) else { return Ok(()) };
         // Record the end first. Otherwise an interruption would leave a batch that seems to need a resume.
-        let &EndMarker { completion, exit_code, state, at_ms } = end_marker;
-        let exit = BatchExit { completion, exit_code, is_final: true, state, ended_at_ms: Some(at_ms) };
-        opened.directory.record_exit(exit)?;
+        opened.directory.record_exit(end_marker.exit(), end_marker.state)?;
         block_on(async {
             self.remove_from_hosts(&self.client(), &detach_record).await;
             Ok(())

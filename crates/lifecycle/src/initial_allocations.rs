@@ -66,22 +66,17 @@ fn workers_by_pool<'a>(
     pools
 }
 
-fn host_status(worker: &WorkerProgress) -> HostStatus {
-    HostStatus::from_name(&worker.state).0
-}
-
 /// Returns `true` if all of `workers` are down, or if the batch has already finished.
 fn all_down_or_batch_finished<'w>(
     progress: &BatchProgress,
     workers: impl IntoIterator<Item = &'w WorkerProgress>,
 ) -> bool {
-    progress.end_marker.is_some() || workers.into_iter().all(|worker| host_status(worker) == HostStatus::Down)
+    progress.end_marker.is_some() || workers.into_iter().all(|worker| worker.state == HostStatus::Down)
 }
 
 /// Returns `true` once Slurm has accepted or rejected each pool, or once all tasks have started.
 fn can_stop_waiting(progress: &BatchProgress, pool_names: &PoolNames<'_>) -> bool {
-    let is_accepted =
-        |worker: &&WorkerProgress| matches!(host_status(worker), HostStatus::Healthy | HostStatus::Queued);
+    let is_accepted = |worker: &&WorkerProgress| worker.state.is_up() || worker.state == HostStatus::Queued;
     let has_responded = |workers: &Vec<&WorkerProgress>| {
         workers.iter().any(is_accepted) || all_down_or_batch_finished(progress, workers.iter().copied())
     };

@@ -15,7 +15,6 @@ const STATUS_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Tracks the progress of a run, and periodically writes the status file and the metrics file.
 pub struct BatchMonitor {
-    /// Running totals of the tasks and hosts.
     pub tally: BatchTally,
     pub task_names: TaskNames,
     /// The directory in which the batch is stored.
@@ -34,7 +33,7 @@ impl BatchMonitor {
             MetricsFile::new(&stored, batch.working_dir.join(path)).with_previous_progress(&stored)
         });
         Self {
-            tally: BatchTally::from_recovered(batch, prepared.host_names(), prepared.recovered()),
+            tally: BatchTally::for_batch(batch, prepared.host_names()),
             task_names: TaskNames::new(prepared),
             batch_dir: prepared.directory().path().to_owned(),
             is_persistent,
@@ -52,7 +51,7 @@ impl BatchMonitor {
     ///
     /// Returns the reason why the batch is blocked, if it is. Always returns `None` if no write was due.
     pub fn tick(&mut self, view: ManagerView<'_>) -> Option<String> {
-        self.tally.apply_controls(view.manager.controls());
+        self.tally.refresh(view);
         if !self.is_persistent || Instant::now() < self.next_status_at {
             return None;
         }

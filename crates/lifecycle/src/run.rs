@@ -13,7 +13,6 @@ use titan_engine::summary::{DeliverySummary, RunSummary};
 use titan_engine::tally::files::FileSummary;
 use titan_manager::journal::RecoveredState;
 use titan_project::environment::InstallReporter;
-use titan_project::reuse::ReuseCache;
 use titan_spec::batch::Batch;
 use titan_store::detached::DetachRecord;
 use titan_store::dir::{BatchDir, OpenedBatch};
@@ -142,7 +141,6 @@ impl BatchRun<'_> {
             is_first_run: prepared.is_new(),
             is_recovery,
             naming: Arc::clone(prepared.naming()),
-            reuse_cache: prepared.reuse().clone(),
         };
         let had_retained_files = prepared.recovered().has_retained_files;
         let had_repeated_tasks = prepared.recovered().has_repeated_tasks;
@@ -234,12 +232,11 @@ struct RunFinalizer<'a> {
     is_first_run: bool,
     is_recovery: bool,
     naming: Arc<TaskNaming>,
-    reuse_cache: ReuseCache,
 }
 
 impl RunFinalizer<'_> {
     async fn finalize(
-        mut self,
+        self,
         mut run_report: RunReport,
         presenter: &dyn Presenter,
     ) -> Result<FinishedRun, LifecycleError> {
@@ -251,8 +248,6 @@ impl RunFinalizer<'_> {
             return Ok(FinishedRun { outcome, run_report });
         }
         let output_report = std::mem::take(&mut run_report.output_report);
-        // Dropping the cache frees its copy of the record, before the results are added to another one.
-        let reused_counts = std::mem::take(&mut self.reuse_cache).reused_counts();
         let file_summary = FileSummary::after_run(
             self.directory,
             self.batch,
@@ -260,14 +255,16 @@ impl RunFinalizer<'_> {
             output_report,
         )
         .await
-        .with_reused_jobs(self.batch, reused_counts.keys());
+        .with_reused_jobs(self.batch, &run_report.totals.counters);
         // Only the first run can establish this, because a host may have been usable in an earlier run.
         let hosts_never_usable =
-            self.is_first_run && presenter.tally().current_hosts().all(|host| host.has_permanent_error);
-        let batch_exit = outcome::exit_record(&run_report, hosts_never_usable);
-        if let Some(batch_exit) = batch_exit.filter(|_| !matches!(self.mode, RunMode::Ephemeral)) {
-            self.directory.record_exit(batch_exit).map_err(LifecycleError::Write)?;
-            let has_only_completed_tasks = batch_exit.completion.failed + batch_exit.completion.cancelled == 0;
+            self.is_first_run && presenter.tally().current_hosts().all(|(_, host)| host.has_permanent_error);
+        let exit_record = outcome::exit_record(&run_report, hosts_never_usable);
+        if let Some((exit, state)) = exit_record
+            && !matches!(self.mode, RunMode::Ephemeral)
+        {
+            self.directory.record_exit(exit, state).map_err(LifecycleError::Write)?;
+            let has_only_completed_tasks = exit.completion.failed + exit.completion.cancelled == 0;
             if has_only_completed_tasks && !run_report.has_retained_files && !self.batch.has_checkpoints() {
                 UnfetchedList::save_without_remote_files(self.directory.path());
             }
@@ -280,11 +277,11 @@ impl RunFinalizer<'_> {
             batch_name: &self.batch.name,
             outcome,
             completion: run_report.completion,
+            totals: &run_report.totals,
             tally: presenter.tally(),
             naming: &self.naming,
             ended_at: Instant::now(),
             delivery: Some(DeliverySummary {
-                reused_tasks: reused_counts.values().sum(),
                 kernel_report: run_report.sink_reports.as_deref().and_then(<[_]>::first),
                 encoding_time: if has_kernel { run_report.output_finish_time } else { Duration::ZERO },
                 output_paths: run_report
@@ -296,7 +293,7 @@ impl RunFinalizer<'_> {
                 files: &file_summary,
             }),
         };
-        presenter.show_outcome(&summary, &run_report, batch_exit.is_some_and(|batch_exit| batch_exit.is_final));
+        presenter.show_outcome(&summary, &run_report, exit_record.is_some_and(|(exit, _)| exit.is_final));
         let publish_result = self.publish_summary(&summary, &run_report, presenter).await;
         if let RunMode::Download(detach_record) = self.mode {
             self.handle.remove_from_hosts(&self.client, detach_record).await;

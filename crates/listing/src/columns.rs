@@ -51,7 +51,7 @@ impl TaskColumn {
             Self::Memory => text
                 .extend(task.process().map(|process| process.max_rss_bytes).filter(|bytes| *bytes > 0).map(human_size)),
             Self::Values => task.write_values(text),
-            Self::Reason => push_printable_str(text, task.reason().unwrap_or_default()),
+            Self::Reason => push_printable_str(text, &task.remark().unwrap_or_default()),
         }
     }
 

@@ -40,6 +40,8 @@ pub enum ManagerEffect {
     ReadRows { job: JobId },
     /// Append to the journal.
     Record(ManagerRecord),
+    /// Account for an attempt that was reported as started, and is no longer running. Emitted once for each.
+    AttemptEnded(AttemptEnd),
     /// Deliver a task's outcome to the consumer of its job's results.
     Deliver(TaskOutcome),
     /// Like [`Self::Deliver`], for each of these tasks.
@@ -50,6 +52,50 @@ pub enum ManagerEffect {
     Report(ManagerReport),
     /// The batch has finished. Emitted exactly once.
     Finished(BatchCompletion),
+}
+
+/// An attempt that a worker has started.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[expect(missing_docs, reason = "the field names are self-explanatory")]
+pub struct StartedAttempt {
+    pub task: TaskId,
+    pub attempt: AttemptId,
+    pub host: HostId,
+    /// The time since the manager learned of the start.
+    pub elapsed: Duration,
+}
+
+/// The end of an attempt that had started.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct AttemptEnd {
+    /// The attempt, as of its end.
+    pub started: StartedAttempt,
+    /// The duration that the host has measured, if it has reported one.
+    pub run_time: Option<Duration>,
+    /// Why the attempt has ended.
+    pub cause: EndCause,
+}
+
+/// Why an attempt has ended.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum EndCause {
+    /// The attempt succeeded, and its result was accepted.
+    Succeeded,
+    /// The attempt did not complete its task.
+    Wasted(WasteReason),
+}
+
+/// Why an attempt did not complete its task.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum WasteReason {
+    /// The attempt failed.
+    Failed,
+    /// The attempt was lost with its agent.
+    Lost,
+    /// The task or the batch was stopped.
+    Stopped,
+    /// Another attempt of the task finished first.
+    Superseded,
 }
 
 /// The final outcome of a task.
@@ -207,6 +253,13 @@ pub struct AcceptedResult {
     pub summary: ResultSummary,
 }
 
+impl AcceptedResult {
+    /// Returns true if nothing ran, because the result stands for that of an earlier batch.
+    pub fn is_reused(&self) -> bool {
+        self.process.is_none() && self.summary.run_time_us == 0
+    }
+}
+
 impl From<AcceptedResult> for AttemptInfo {
     fn from(AcceptedResult { task, attempt, host, process, .. }: AcceptedResult) -> Self {
         Self { task, attempt, host, process }
@@ -294,10 +347,20 @@ pub enum ManagerReport {
     HostAvoided { job: JobId, host: HostId, failure_count: u64, reason: String },
     /// A task that may have side effects has started again, because an attempt that had started was lost.
     RunsAgain { task: TaskId },
-    /// A running attempt was stopped by its agent, which is exiting.
+    /// A running attempt was stopped by its agent, which is exiting. Sent only by leaders of earlier releases.
     AttemptLost { task: TaskId, host: HostId },
     /// An attempt was killed for its memory. Its task runs again with `memory_bytes`, without using up a retry.
     MemoryRaised { task: TaskId, host: HostId, reason: String, memory_bytes: u64 },
+}
+
+impl ManagerReport {
+    /// Returns the task that this report completes, if nothing ran for it. See [`AcceptedResult::is_reused`].
+    pub fn reused_task(&self) -> Option<TaskId> {
+        match self {
+            Self::Completed { task, run_time: Duration::ZERO, process: None, .. } => Some(*task),
+            _ => None,
+        }
+    }
 }
 
 /// Why a batch has finished.

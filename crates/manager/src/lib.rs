@@ -78,8 +78,8 @@ pub use backpressure::Backpressure;
 pub use config::{HaltCondition, HaltPolicy, LoadLimit, ManagerConfig};
 pub use control::{ControlCommand, ControlState, RequestId};
 pub use effect::{
-    AcceptedResult, BatchCompletion, FinishReason, ManagerEffect, ManagerRecord, ManagerReport, TaskOutcome,
-    UnstartedTasks,
+    AcceptedResult, AttemptEnd, BatchCompletion, EndCause, FinishReason, ManagerEffect, ManagerRecord, ManagerReport,
+    StartedAttempt, TaskOutcome, UnstartedTasks, WasteReason,
 };
 pub use event::{
     AGENT_LABELS, Allocation, CachedBytes, HostId, JobDependency, JobSpec, LabelConstraint, ManagerEvent, RerunPolicy,

@@ -12,6 +12,7 @@ use titan_proto::id::{AttemptId, JobId, TaskId};
 use titan_proto::message::SlotLimit;
 use titan_proto::time::Timestamp;
 
+use crate::effect::StartedAttempt;
 use crate::event::{HostId, ResourceRequest, WorkerCapacity, WorkerId};
 use crate::resources::{ResourceUsage, UNITS_PER_GPU};
 
@@ -257,6 +258,17 @@ pub(crate) struct AssignedAttempt {
     pub(crate) has_exited: bool,
     /// Whether the worker has reported that the attempt has stopped running, and that its result is on the way.
     pub(crate) is_sending_result: bool,
+}
+
+impl AssignedAttempt {
+    /// Describes the attempt as of `now`, if it is running.
+    pub(crate) fn as_running(&self, attempt: AttemptId, host: HostId, now: Timestamp) -> Option<StartedAttempt> {
+        if self.phase != AttemptPhase::Running {
+            return None;
+        }
+        let elapsed = now.since(self.started_at?) + self.uncounted_time;
+        Some(StartedAttempt { task: self.task, attempt, host, elapsed })
+    }
 }
 
 /// The last known state of an attempt.

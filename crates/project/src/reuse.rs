@@ -273,15 +273,6 @@ impl ReuseCache {
     pub fn is_reused(&self, task: TaskId) -> bool {
         lock(&self.state).ran_at_ms.contains_key(&task)
     }
-
-    /// Returns the number of reused tasks in each job that has any.
-    pub fn reused_counts(&self) -> BTreeMap<JobId, u64> {
-        let mut counts = BTreeMap::new();
-        for task in lock(&self.state).ran_at_ms.keys() {
-            *counts.entry(task.job).or_default() += 1;
-        }
-        counts
-    }
 }
 
 impl EarlierResults {

@@ -35,7 +35,7 @@ pub(super) struct JobStats<'a> {
     pub(super) stragglers: Vec<&'a AttemptRecord>,
 }
 
-/// The slot usage and attempt counts of a host.
+/// The slot usage of a host.
 #[derive(Debug, Default, Clone)]
 pub(super) struct HostUsage {
     /// Falls back to `task_lane_count` if the journal does not record the host's slots.
@@ -47,10 +47,6 @@ pub(super) struct HostUsage {
     pub(super) busy_ms: u64,
     /// The part of `busy_ms` spent on attempts that were lost, stopped or superseded.
     pub(super) wasted_ms: u64,
-    pub(super) completed_count: usize,
-    pub(super) failed_attempt_count: usize,
-    /// The number of failures that were attributed to the host instead of a task.
-    pub(super) fault_count: usize,
 }
 
 #[derive(Debug)]
@@ -108,11 +104,17 @@ impl<'a> BatchAnalysis<'a> {
     pub(super) fn summary(&self, history: &BatchHistory) -> String {
         let total = self.total_usage();
         let [used_percent, wasted_percent] = total.used_and_wasted_percent(history);
-        let mut findings = vec![match self.host_usage.iter().any(|host| host.task_lane_count > 0) {
-            true => format!("Utilization was {used_percent:.0}% across {}", pluralize(total.slot_count as u64, "slot")),
-            false if self.host_usage.iter().any(|host| host.service_lane_count > 0) => "Only services ran".to_owned(),
-            false => return "No tasks have started yet.".to_owned(),
-        }];
+        let mut findings = Vec::new();
+        if self.host_usage.iter().any(|host| host.task_lane_count > 0) {
+            let slots = pluralize(total.slot_count as u64, "slot");
+            findings.push(format!("Utilization was {used_percent:.0}% across {slots}"));
+        } else if self.host_usage.iter().any(|host| host.service_lane_count > 0) {
+            findings.push("Only services ran".to_owned());
+        } else if history.counters.reused_count() > 0 {
+            findings.push("No task has run, but earlier results were reused".to_owned());
+        } else {
+            return "No tasks have started yet.".to_owned();
+        }
         if wasted_percent >= 1.0 {
             findings.push(format!("{wasted_percent:.0}% of slot time was wasted on lost or stopped attempts"));
         }
@@ -138,10 +140,11 @@ impl<'a> BatchAnalysis<'a> {
         if failed_count > 0 {
             findings.push(format!("{} FAILED", pluralize(failed_count as u64, "task")));
         }
-        let host_with_most_faults = self.host_usage.iter().enumerate().max_by_key(|(_, host)| host.fault_count);
-        if let Some((index, host)) = host_with_most_faults.filter(|(_, host)| host.fault_count > 0) {
-            let times = if host.fault_count == 1 { "once".to_owned() } else { format!("{} times", host.fault_count) };
-            findings.push(format!("{} failed {times}", history.host_name(HostId(index as u32))));
+        let faults =
+            (0..history.host_names.len() as u32).map(|id| (history.counters.host(HostId(id)).faults, HostId(id)));
+        if let Some((fault_count @ 1.., host)) = faults.max() {
+            let times = if fault_count == 1 { "once".to_owned() } else { format!("{fault_count} times") };
+            findings.push(format!("{} failed {times}", history.host_name(host)));
         }
         findings.join("; ") + "." + self.scaling_advice(history)
     }
@@ -163,15 +166,13 @@ impl<'a> BatchAnalysis<'a> {
 }
 
 impl HostUsage {
-    /// Adds an attempt that occupied a slot for `slot_time_ms`.
-    fn add_attempt(&mut self, attempt: &AttemptRecord, slot_time_ms: u64) {
+    /// Adds an attempt that occupied a slot.
+    fn add_attempt(&mut self, attempt: &AttemptRecord) {
+        let slot_time_ms = attempt.duration_ms();
         self.busy_ms += slot_time_ms;
-        match attempt.status {
-            AttemptStatus::Completed => self.completed_count += 1,
-            AttemptStatus::Failed | AttemptStatus::Retried => self.failed_attempt_count += 1,
-            AttemptStatus::Scheduled | AttemptStatus::Withdrawn | AttemptStatus::Running => {}
-            // These attempts did not fail, but produced no result.
-            AttemptStatus::Lost | AttemptStatus::Stopped | AttemptStatus::Superseded => self.wasted_ms += slot_time_ms,
+        // These attempts did not fail, but produced no result.
+        if matches!(attempt.status, AttemptStatus::Lost | AttemptStatus::Stopped | AttemptStatus::Superseded) {
+            self.wasted_ms += slot_time_ms;
         }
     }
 
@@ -212,7 +213,6 @@ fn compute_host_usage_and_lanes(history: &BatchHistory, attempts: &[&AttemptReco
             host.service_lane_count = host.service_lane_count.max(lane + 1);
             service_lane_ends.entry(attempt.end_ms).or_default().push(lane);
             lanes.push(lane);
-            host.add_attempt(attempt, 0);
             continue;
         }
         // Once every slot has a lane, an overlap can only come from late timestamps, so reuse a lane regardless.
@@ -222,14 +222,11 @@ fn compute_host_usage_and_lanes(history: &BatchHistory, attempts: &[&AttemptReco
         host.task_lane_count = host.task_lane_count.max(lane + 1);
         lane_ends.entry(attempt.end_ms).or_default().push(lane);
         lanes.push(lane);
-        host.add_attempt(attempt, attempt.duration_ms());
+        host.add_attempt(attempt);
     }
     // Move each host's service lanes below its task lanes, whose number is known only now.
     for (lane, attempt) in lanes.iter_mut().zip(attempts).filter(|(_, attempt)| history.is_service(attempt.task.job)) {
         *lane += hosts.get(attempt.host.0 as usize).map_or(0, |host| host.task_lane_count);
-    }
-    for (host, _) in &history.host_faults {
-        hosts.get_mut(host.0 as usize).into_iter().for_each(|host| host.fault_count += 1);
     }
     hosts.iter_mut().filter(|host| host.slot_count == 0).for_each(|host| host.slot_count = host.task_lane_count);
     (hosts, lanes)
@@ -293,7 +290,8 @@ fn max_straggler_excess_ms(stats: &JobStats<'_>) -> u64 {
 
 #[cfg(test)]
 mod tests {
-    use titan_manager::journal::{BootId, JobDisplayInfo, JournalEntry, TimelineEvent, WasteReason};
+    use titan_manager::WasteReason;
+    use titan_manager::journal::{BootId, JobDisplayInfo, JournalEntry, TimelineEvent};
     use titan_manager::{ManagerRecord, TaskLifecycle, TaskOutcome};
     use titan_proto::command::ProcessExit;
     use titan_proto::id::{AttemptId, Epoch, TaskId};

@@ -4,7 +4,6 @@ use maud::{Markup, html};
 use titan_config::text::{pluralize, printable};
 use titan_manager::HostId;
 use titan_store::end_marker::BatchLifecycle;
-use titan_store::host_status::display_state_name;
 use titan_store::progress::{BatchProgress, WorkerProgress};
 
 use super::ReportSource;
@@ -34,7 +33,7 @@ fn host_row(source: &ReportSource<'_>, worker: &WorkerProgress) -> Markup {
     let host_id = history.host_names.iter().position(|name| *name == worker.host).map(|index| HostId(index as u32));
     let slots = host_id.and_then(|host| history.annotations.max_slots.get(&host));
     let state = html! {
-        (display_state_name(&worker.state)) @if let Some(reason) = &worker.reason { ": " (printable(reason)) }
+        (worker.state.name()) @if let Some(reason) = &worker.reason { ": " (printable(reason)) }
     };
     let running_count = worker.running.len();
     let load = html! {

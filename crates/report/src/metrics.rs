@@ -7,7 +7,6 @@ use std::time::{Duration, Instant};
 
 use titan_fs::output::write_atomically;
 use titan_store::StoredBatch;
-use titan_store::host_status::HostStatus;
 use titan_store::progress::{BatchProgress, WorkerProgress};
 use titan_store::view::BatchView;
 
@@ -152,10 +151,9 @@ impl PrometheusEncoder {
     }
 
     fn add_task_metrics(&mut self, progress: &BatchProgress) {
-        let BatchProgress { total, scheduled, running, completed, failed, cancelled, .. } = *progress;
-        let pending = total.saturating_sub(scheduled + running + completed + failed + cancelled);
+        let BatchProgress { scheduled, running, completed, failed, cancelled, .. } = *progress;
         let counts_by_state = [
-            ("pending", pending),
+            ("pending", progress.counts().pending()),
             ("scheduled", scheduled),
             ("running", running),
             ("completed", completed),
@@ -164,16 +162,17 @@ impl PrometheusEncoder {
         ];
         let state_samples = counts_by_state.map(|(state, count)| (format!("state=\"{state}\""), count as f64));
         self.add_family("titan_tasks", "gauge", "Number of tasks in the batch, by state.", state_samples);
+        let reused_samples = [(String::new(), progress.reused as f64)];
+        self.add_family("titan_tasks_reused", "gauge", "Number of completed tasks that were reused.", reused_samples);
         let retry_samples = [(String::new(), progress.retries as f64)];
         self.add_family("titan_task_retries_total", "counter", "Total number of task retries.", retry_samples);
     }
 
     /// Adds the per-host gauges, which are only meaningful while the batch is running.
     fn add_host_gauges(&mut self, workers: &[WorkerProgress]) {
-        let is_up = |worker: &WorkerProgress| HostStatus::from_name(&worker.state).0 == HostStatus::Healthy;
         let name = "titan_host_up";
         let help = "Whether the host is healthy (1) or not (0).";
-        self.add_host_family(name, "gauge", help, workers, |worker| f64::from(u8::from(is_up(worker))));
+        self.add_host_family(name, "gauge", help, workers, |worker| f64::from(u8::from(worker.state.is_up())));
         let name = "titan_host_tasks_running";
         let help = "Number of tasks running on the host.";
         self.add_host_family(name, "gauge", help, workers, |worker| worker.running.len() as f64);
@@ -205,6 +204,8 @@ fn escape_label_value(text: &str) -> String {
 mod tests {
     use titan_manager::journal::HostTraffic;
 
+    use titan_store::host_status::HostStatus;
+
     use super::*;
 
     fn metrics_file(previous_workers: Vec<WorkerProgress>) -> MetricsFile {
@@ -223,7 +224,7 @@ mod tests {
     fn sample_worker() -> WorkerProgress {
         WorkerProgress {
             host: "a\"b\\c".to_owned(),
-            state: "healthy".to_owned(),
+            state: HostStatus::Healthy,
             completed: 2,
             faults: 1,
             traffic: HostTraffic { sent_bytes: 7, received_bytes: 8 },

@@ -171,7 +171,8 @@ fn histogram(durations_ms: &[u64]) -> Markup {
 
 pub(super) fn hosts_section(history: &BatchHistory, hosts: &[HostUsage]) -> Markup {
     let host_row = |host: &HostUsage, host_id| {
-        let HostUsage { slot_count, task_lane_count, completed_count, failed_attempt_count, fault_count, .. } = host;
+        let HostUsage { slot_count, task_lane_count, .. } = host;
+        let counts = history.counters.host(HostId(host_id));
         let [used_percent, wasted_percent] = host
             .used_and_wasted_percent(history)
             .map(|percent| if *task_lane_count > 0 { format!("{percent:.0}%") } else { "–".to_owned() });
@@ -184,9 +185,9 @@ pub(super) fn hosts_section(history: &BatchHistory, hosts: &[HostUsage]) -> Mark
                 slot_count,
                 &used_percent,
                 &wasted_percent,
-                completed_count,
-                failed_attempt_count,
-                fault_count,
+                &counts.completed,
+                &counts.failed_attempts,
+                &counts.faults,
                 &uploaded_size,
                 &downloaded_size,
             ],

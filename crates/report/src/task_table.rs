@@ -106,7 +106,7 @@ pub(super) fn task_details(source: &ReportSource<'_>, task: &TaskView<'_>) -> Ma
     let logs_command = source.stored.command("logs --all-attempts");
     html! {
         h2 { "Task " (task.id()) ": " (task.state.as_str()) }
-        @if let Some(reason) = task.reason() { p { (printable(reason)) } }
+        @if let Some(remark) = task.remark() { p { (printable(&remark)) } }
         @if !task.values().is_empty() { p { "Values: " code { (task.values_text()) } } }
         @if let Some(command) = task_command(source.history, task) { pre { (printable_lines(&command)) } }
         @for (index, attempt) in attempts.iter().enumerate().rev().take(MAX_SHOWN_ATTEMPTS) {
@@ -121,6 +121,6 @@ pub(super) fn task_details(source: &ReportSource<'_>, task: &TaskView<'_>) -> Ma
                 pre class=(name) { (printable_lines(&visible_text(tail))) }
             }
         }
-        @if !attempts.is_empty() { p.note { "All output: " code { (logs_command) " " (task.id()) } } }
+        @if !attempts.is_empty() || task.is_reused() { p.note { "All output: " code { (logs_command) " " (task.id()) } } }
     }
 }

@@ -5,6 +5,7 @@ use std::{fs, io};
 
 use serde::{Deserialize, Serialize};
 use titan_manager::BatchCompletion;
+use titan_manager::journal::recovered::ManagerExit;
 
 pub(super) const END_MARKER_FILE: &str = "ended";
 
@@ -34,7 +35,7 @@ impl BatchLifecycle {
     }
 }
 
-/// The contents of the marker file.
+/// The final exit of a manager and the state in which it leaves the batch, as the marker file and a status encode them.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EndMarker {
     pub state: BatchLifecycle,
@@ -46,6 +47,14 @@ pub struct EndMarker {
 }
 
 impl EndMarker {
+    pub fn new(ManagerExit { completion, exit_code, at_ms, .. }: ManagerExit, state: BatchLifecycle) -> Self {
+        Self { state, completion, exit_code, at_ms }
+    }
+
+    pub fn exit(&self) -> ManagerExit {
+        ManagerExit { completion: self.completion, exit_code: self.exit_code, is_final: true, at_ms: self.at_ms }
+    }
+
     /// Returns the number of tasks that were created.
     pub fn created_count(&self) -> u64 {
         self.completion.completed + self.completion.failed + self.completion.cancelled

@@ -67,17 +67,13 @@ impl FailureGroups {
         }
     }
 
-    /// Removes tasks that run again. Returns how many of them were FAILED.
-    pub fn remove(&mut self, tasks: &BTreeSet<TaskId>) -> u64 {
-        let mut failed_count = 0;
+    /// Removes tasks that run again.
+    pub fn remove(&mut self, tasks: &BTreeSet<TaskId>) {
         for group in &mut self.groups {
-            let previous_len = group.tasks.len();
             group.tasks.retain(|task| !tasks.contains(task));
-            failed_count += if group.is_cancelled() { 0 } else { (previous_len - group.tasks.len()) as u64 };
         }
         self.groups.retain(|group| !group.tasks.is_empty());
         let keys = self.groups.iter().map(|group| (group.is_cancelled(), group.reason.class()));
         self.indexes = keys.zip(0..).collect();
-        failed_count
     }
 }

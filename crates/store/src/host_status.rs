@@ -1,22 +1,22 @@
 //! The states of a host, and their names in JSON and in stored files.
 
-/// Converts the JSON name of a host state to the name that is shown to the user. They differ only for
-/// [`HostStatus::Disconnected`].
-pub fn display_state_name(name: &str) -> &str {
-    if name == "away" { "disconnected" } else { name }
-}
+use serde::{Deserialize, Serialize};
 
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
 pub enum HostStatus {
-    /// The host's agent is being launched.
-    #[default]
-    Starting,
     Healthy,
+    /// The host is healthy, but temporarily gets no tasks because of its faults.
+    Quarantined,
+    /// The user has drained the host, and its last tasks are running.
+    Draining,
+    Drained,
     /// The agent is unresponsive, and gets no new tasks.
     Unhealthy,
     /// The agent's session was lost, and the agent is being relaunched.
     Restarting,
     /// The connection was lost, but the agent keeps running.
+    #[serde(rename = "away")]
     Disconnected,
     /// Slurm or Kubernetes has not allocated the host yet.
     Queued,
@@ -25,41 +25,55 @@ pub enum HostStatus {
     /// Titan has given up on the host for this batch.
     Down,
     /// The host belonged to the batch earlier, but the batch was resumed without it.
+    #[serde(rename = "left out")]
     Removed,
+    /// No manager is running the batch.
+    #[serde(rename = "ended")]
+    Stopped,
+    /// The host's agent is being launched. Also stands for a state that only another release knows.
+    #[default]
+    #[serde(other)]
+    Starting,
 }
 
 impl HostStatus {
-    /// Parses a host's state in a progress snapshot. Also returns whether the host is quarantined.
-    pub fn from_name(name: &str) -> (Self, bool) {
-        let states = [
-            Self::Healthy,
-            Self::Unhealthy,
-            Self::Restarting,
-            Self::Disconnected,
-            Self::Queued,
-            Self::Unused,
-            Self::Down,
-            Self::Removed,
-        ];
-        match states.into_iter().find(|state| state.name() == name) {
-            Some(state) => (state, false),
-            None if name.starts_with("drain") => (Self::Healthy, false),
-            None if name == "quarantined" => (Self::Healthy, true),
-            None => (Self::Starting, false),
-        }
+    /// Returns true if the host's agent is responding, even if it gets no tasks.
+    pub fn is_up(self) -> bool {
+        matches!(self, Self::Healthy | Self::Quarantined | Self::Draining | Self::Drained)
     }
 
+    /// Returns the name that is shown to the user.
     pub fn name(self) -> &'static str {
         match self {
             Self::Starting => "starting",
             Self::Healthy => "healthy",
+            Self::Quarantined => "quarantined",
+            Self::Draining => "draining",
+            Self::Drained => "drained",
             Self::Unhealthy => "unhealthy",
             Self::Restarting => "restarting",
-            Self::Disconnected => "away",
+            Self::Disconnected => "disconnected",
             Self::Queued => "queued",
             Self::Unused => "unused",
             Self::Down => "down",
             Self::Removed => "left out",
+            Self::Stopped => "stopped",
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn released_names_round_trip() {
+        let names =
+            "starting,healthy,quarantined,draining,drained,unhealthy,restarting,away,queued,unused,down,left out,ended";
+        for name in names.split(',') {
+            assert_eq!(json!(serde_json::from_value::<HostStatus>(json!(name)).unwrap()), name);
         }
     }
 }

@@ -13,6 +13,7 @@
 //! - [`request`]: requests to a batch's owner; [`mailbox`]: their delivery to a local owner.
 //! - [`shutdown`]: reasons to stop a batch early.
 //! - [`progress`]: a running batch's progress; [`end_marker`]: a finished batch's outcome; [`view`]: reads either.
+//! - [`job_progress`]: the part of that progress that describes each job.
 //! - [`history`]: the tasks and attempts of a batch, as users see them; [`naming`]: the ids of tasks.
 //! - [`failures`]: groups of tasks that did not complete for the same reason.
 //! - [`hints`]: the command lines that messages suggest.
@@ -77,6 +78,7 @@ pub mod history;
 pub mod host_status;
 pub mod incremental_sync;
 pub mod job_durations;
+pub mod job_progress;
 pub mod journal;
 pub mod json;
 pub mod known_hosts;

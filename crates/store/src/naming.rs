@@ -74,6 +74,11 @@ impl TaskNaming {
         Self { scheme, jobs }
     }
 
+    /// Returns true if the batch has several jobs, and ids name them.
+    pub fn is_pipeline(&self) -> bool {
+        self.jobs.len() > 1 && self.scheme == IdScheme::JobName
+    }
+
     pub fn id(&self, task: TaskId) -> DisplayId<'_> {
         let group_id = self.group_id(task);
         match self.jobs.get(task.job.0 as usize).filter(|job| job.group_size > 1) {

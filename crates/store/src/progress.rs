@@ -8,13 +8,14 @@ use std::{fs, io};
 use serde::{Deserialize, Serialize};
 use titan_config::units::human_duration;
 use titan_manager::journal::{HostTraffic, JournalEntry, TimelineEvent};
-use titan_manager::{Explanation, HostId};
+use titan_manager::{Explanation, HostId, StartedAttempt, TaskCounts, TaskLifecycle};
 use titan_proto::id::{AttemptId, JobId, TaskId};
 
 use super::end_marker::EndMarker;
 use super::failures::{FailureGroup, FailureGroups};
 use super::hints::format_explanation;
 use super::host_status::HostStatus;
+use super::job_progress::JobList;
 use super::naming::TaskNaming;
 use super::transfer_progress::{TransferProgress, describe_transfers};
 
@@ -46,6 +47,15 @@ pub struct BatchProgress {
     pub cancelled: u64,
     /// Number of attempts that were retried.
     pub retries: u64,
+    /// Number of completed tasks whose results come from an earlier batch.
+    #[serde(default)]
+    pub reused: u64,
+    /// Empty if a leader of Titan 0.5.0 or earlier has reported the progress.
+    #[serde(default)]
+    pub jobs: JobList,
+    /// What `jobs` wait for, one phrase per job. Such a leader lists these among `wait_reasons`.
+    #[serde(default)]
+    pub dependency_wait_reasons: Vec<String>,
     /// Time since the batch was started or resumed.
     #[serde(rename = "seconds")]
     pub elapsed_seconds: f64,
@@ -95,8 +105,7 @@ pub struct RaftGroupProgress {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct WorkerProgress {
     pub host: String,
-    /// The name of the host's state, such as `healthy` or `draining`.
-    pub state: String,
+    pub state: HostStatus,
     /// Number of tasks that completed on this host.
     pub completed: u64,
     /// Number of failures on this host that were not caused by a task.
@@ -117,8 +126,7 @@ pub struct ServiceReplicaProgress {
     pub service: String,
     /// The replica's number, starting at 1.
     pub replica: u32,
-    /// One of `waiting`, `starting`, `ready`, `ended` and `FAILED`.
-    pub state: String,
+    pub state: ReplicaState,
     pub host: Option<String>,
     /// The replica's address, if it is ready.
     #[serde(rename = "at")]
@@ -127,6 +135,31 @@ pub struct ServiceReplicaProgress {
     /// The reason for the last failure. `None` while the replica is ready.
     #[serde(default)]
     pub failure: Option<String>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum ReplicaState {
+    Waiting,
+    Starting,
+    Ready,
+    #[serde(rename = "ended")]
+    Stopped,
+    #[serde(rename = "FAILED")]
+    Failed,
+}
+
+impl ReplicaState {
+    /// Returns the name that is shown to the user.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Waiting => "waiting",
+            Self::Starting => "starting",
+            Self::Ready => "ready",
+            Self::Stopped => "stopped",
+            Self::Failed => "FAILED",
+        }
+    }
 }
 
 /// The most recent output of a service replica.
@@ -174,6 +207,15 @@ impl TaskProgress {
             elapsed_seconds: elapsed.as_secs_f64(),
         }
     }
+
+    fn to_attempt(&self, host: HostId) -> Option<StartedAttempt> {
+        Some(StartedAttempt {
+            task: TaskId { job: JobId(self.job), index: self.task },
+            attempt: AttemptId::parse(&self.attempt)?,
+            host,
+            elapsed: Duration::try_from_secs_f64(self.elapsed_seconds).ok()?,
+        })
+    }
 }
 
 /// Returns a task's name in the released JSON of a running batch, which has a space between the job and the number.
@@ -185,8 +227,8 @@ pub fn running_batch_label(naming: &TaskNaming, task: TaskId) -> String {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct FailureSummary {
     pub reason: String,
-    /// The state of the tasks: `FAILED` or `CANCELLED`.
-    pub state: String,
+    /// FAILED or CANCELLED.
+    pub state: TaskLifecycle,
     pub count: u64,
     /// The labels of the first few tasks in the group.
     #[serde(rename = "tasks")]
@@ -203,7 +245,7 @@ impl FailureSummary {
             let task_ids = group.first_tasks(MAX_LISTED_FAILED_TASKS);
             Self {
                 reason: group.reason.to_string(),
-                state: group.state.as_str().to_owned(),
+                state: group.state,
                 count: group.tasks.len() as u64,
                 task_labels: task_ids.iter().map(|task| task_label(*task)).collect(),
                 task_ids,
@@ -216,11 +258,28 @@ impl FailureSummary {
 impl BatchProgress {
     /// Returns the hosts that may be running tasks, but do not respond.
     pub fn silent_hosts(&self) -> Vec<&str> {
-        let is_silent = |worker: &&WorkerProgress| {
-            matches!(HostStatus::from_name(&worker.state).0, HostStatus::Unhealthy | HostStatus::Disconnected)
-        };
+        let is_silent =
+            |worker: &&WorkerProgress| matches!(worker.state, HostStatus::Unhealthy | HostStatus::Disconnected);
         self.workers.iter().filter(is_silent).map(|worker| worker.host.as_str()).collect()
     }
+
+    /// Returns the task counts, without the tasks whose values are unread.
+    pub fn counts(&self) -> TaskCounts {
+        let Self { total, scheduled, running, completed, failed, cancelled, is_growing, .. } = *self;
+        TaskCounts { total, scheduled, running, completed, failed, cancelled, is_growing }
+    }
+
+    /// Returns the listed attempts. `host_names` is indexed by host ID.
+    pub fn running_attempts(&self, host_names: &[String]) -> Vec<StartedAttempt> {
+        let mut attempts = Vec::new();
+        for worker in self.workers.iter().filter(|worker| !worker.running.is_empty()) {
+            if let Some(index) = host_names.iter().position(|name| *name == worker.host) {
+                attempts.extend(worker.running.iter().filter_map(|task| task.to_attempt(HostId(index as u32))));
+            }
+        }
+        attempts
+    }
+
     /// Describes the estimate of the remaining time, if there is one.
     pub fn describe_time_left(&self) -> Option<String> {
         // The clamp keeps the estimates between one second and about 30 years.
@@ -262,7 +321,7 @@ impl BatchProgress {
     pub fn read(batch_dir: &Path) -> Option<Self> {
         let path = progress_path(batch_dir);
         let is_within_limit = fs::metadata(&path).is_ok_and(|metadata| metadata.len() <= MAX_FILE_BYTES);
-        is_within_limit.then(|| super::read_json(&path))?
+        if is_within_limit { super::read_json(&path) } else { None }
     }
 
     /// Returns a journal entry for each attempt that was running in the last snapshot written by a killed process.
@@ -272,19 +331,11 @@ impl BatchProgress {
         let at_ms =
             modified_at.and_then(|time| time.duration_since(SystemTime::UNIX_EPOCH).ok()).map(|time| time.as_millis());
         let (Some(at_ms), Some(progress)) = (at_ms, Self::read(batch_dir)) else { return Vec::new() };
-        let to_entry = |worker: &WorkerProgress, task: &TaskProgress| {
-            let event = TimelineEvent::AttemptOrphaned {
-                task: TaskId { job: JobId(task.job), index: task.task },
-                attempt: AttemptId::parse(&task.attempt)?,
-                host: HostId(host_names.iter().position(|host| *host == worker.host)? as u32),
-                ran_ms: (task.elapsed_seconds * 1e3) as u64,
-            };
-            Some(JournalEntry::Timeline { event, at_ms: at_ms as u64 })
+        let to_entry = |StartedAttempt { task, attempt, host, elapsed }| {
+            let event = TimelineEvent::AttemptOrphaned { task, attempt, host, ran_ms: elapsed.as_millis() as u64 };
+            JournalEntry::Timeline { event, at_ms: at_ms as u64 }
         };
-        let worker_entries = |worker: &WorkerProgress| -> Vec<JournalEntry> {
-            worker.running.iter().filter_map(|task| to_entry(worker, task)).collect()
-        };
-        progress.workers.iter().flat_map(worker_entries).collect()
+        progress.running_attempts(host_names).into_iter().map(to_entry).collect()
     }
 
     /// Removes the progress file once no process is running the batch.

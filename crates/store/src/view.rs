@@ -13,6 +13,7 @@ use super::StoredBatch;
 use super::detached::DetachRecord;
 use super::end_marker::{BatchLifecycle, EndMarker};
 use super::history::{BatchHistory, HistoryReader};
+use super::host_status::HostStatus;
 use super::journal::JOURNAL_FILE;
 use super::lock::LockHolder;
 use super::owner::BatchOwner;
@@ -86,13 +87,7 @@ impl BatchView {
         let running_tasks = progress.workers.iter_mut().flat_map(|worker| &mut worker.running);
         running_tasks.filter(|task| task.id.is_empty()).for_each(|task| task.id.clone_from(&task.label));
         let state = progress.end_marker.as_ref().map_or(BatchLifecycle::Running, |end_marker| end_marker.state);
-        let end_marker = progress.end_marker.as_ref();
-        let last_exit = end_marker.map(|&EndMarker { completion, exit_code, at_ms, .. }| ManagerExit {
-            completion,
-            exit_code,
-            is_final: true,
-            at_ms,
-        });
+        let last_exit = progress.end_marker.as_ref().map(EndMarker::exit);
         Self { state, holder: None, manager_hosts: record.replica_names(), last_exit, progress, damage: None }
     }
 
@@ -136,7 +131,9 @@ impl BatchView {
         };
         if holder.is_some() && history.exit.is_none() {
             // The process has not written its first progress snapshot yet.
-            progress.workers.iter_mut().for_each(|worker| worker.state = "starting".to_owned());
+            for worker in &mut progress.workers {
+                worker.state = HostStatus::Starting;
+            }
         }
         let last_exit = history.exit.filter(|_| holder.is_none());
         Self { state, holder, manager_hosts: Vec::new(), last_exit, progress, damage: None }

@@ -413,12 +413,12 @@ fn open_pipe(batch: &Batch, directory: &BatchDir) -> io::Result<()> {
 /// label.
 fn record_exit(oracle: &Oracle, directory: &BatchDir, run_report: &RunReport) -> io::Result<&'static str> {
     let hosts_never_usable = false;
-    let Some(exit_record) = outcome::exit_record(run_report, hosts_never_usable) else {
+    let Some((exit, state)) = outcome::exit_record(run_report, hosts_never_usable) else {
         return Ok(if run_report.disposition == BatchDisposition::Detached { "left running" } else { "stopped" });
     };
-    directory.record_exit(exit_record)?;
-    oracle.record_batch_exit(exit_record.completion, exit_record.exit_code);
-    Ok(if exit_record.is_final { "ok" } else { "stopped" })
+    directory.record_exit(exit, state)?;
+    oracle.record_batch_exit(exit.completion, exit.exit_code);
+    Ok(if exit.is_final { "ok" } else { "stopped" })
 }
 
 /// The responsibility of a user process, which determines the effects of killing it.

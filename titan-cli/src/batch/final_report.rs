@@ -8,7 +8,6 @@ use titan_config::text::{pluralize, printable};
 use titan_engine::driver::RunReport;
 use titan_engine::outcome::BatchOutcome;
 use titan_engine::summary::RunSummary;
-use titan_engine::tally::HostTally;
 use titan_lifecycle::scripts;
 use titan_spec::batch::BatchKind;
 use titan_store::history::HistoryReader;
@@ -73,7 +72,7 @@ impl FinalReport<'_> {
             .completion
             .is_some_and(|completion| completion.completed + completion.failed + completion.cancelled == 0);
         let summary_text = || {
-            let has_failures = !self.summary.tally.failure_groups.as_slice().is_empty();
+            let has_failures = !self.summary.totals.failure_groups.as_slice().is_empty();
             let read_history = || HistoryReader::read_stopped(directory.path(), Some((*batch).clone())).ok();
             let history = has_failures.then(read_history).flatten();
             let next_steps = self.format_next_steps(history.as_ref());
@@ -196,22 +195,24 @@ impl FinalReport<'_> {
         };
         let mut lines = vec![format!("error: {headline}:")];
         let mut reported_errors = HashSet::new();
-        for host in tally.current_hosts() {
+        for (_, host) in tally.current_hosts() {
             let pool = batch.cluster.find_host(&host.name).and_then(Host::pool);
             // The hosts of a pool (a group of Slurm nodes or Kubernetes pods) usually fail with the same error, so list
             // each error once per pool.
-            if pool.is_some_and(|pool| !reported_errors.insert((pool.name, host.last_error.clone()))) {
-                continue;
+            if let Some(pool) = pool {
+                let is_new = reported_errors.insert((pool.name, host.last_error.clone()));
+                if !is_new {
+                    continue;
+                }
             }
-            let (reason, hint) =
-                host.last_error.clone().unwrap_or_else(|| (host.display_state_name().to_owned(), None));
+            let (reason, hint) = host.last_error.clone().unwrap_or_else(|| (host.status().name().to_owned(), None));
             let hint = hint.map(|hint| format!(" ({hint})")).unwrap_or_default();
             lines.push(format!("  {}: {reason}{hint}", printable(&host.name)));
         }
         if let Some(requirements) = &self.run_report.unmet_requirements {
             lines.push(format!("  among the reachable hosts, {}", printable(requirements)));
         }
-        if tally.current_hosts().any(HostTally::has_lost_contact) && !batch.is_embedded() {
+        if tally.current_hosts().any(|(_, host)| host.has_lost_contact()) && !batch.is_embedded() {
             lines.push(
                 "  tasks on lost hosts keep running until the lease expires; resuming reconnects to those hosts"
                     .to_owned(),

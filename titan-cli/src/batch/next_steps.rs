@@ -34,7 +34,7 @@ impl FinalReport<'_> {
         if !matches!(self.summary.outcome, BatchOutcome::TasksFailed | BatchOutcome::Cancelled) {
             return String::new();
         }
-        let groups = self.summary.tally.failure_groups.as_slice().iter().filter(|group| !group.is_cancelled());
+        let groups = self.summary.totals.failure_groups.as_slice().iter().filter(|group| !group.is_cancelled());
         let mut failures = groups.filter_map(|group| Some((*group.tasks.iter().min()?, &group.reason)));
         let steps: Vec<NextStep> = failures.clone().map(|(task, reason)| self.find_next_step(task, reason)).collect();
         let mut text = String::new();

@@ -15,7 +15,6 @@ use titan_store::StoredBatch;
 use titan_store::detached::DetachRecord;
 use titan_store::end_marker::BatchLifecycle;
 use titan_store::history::{BatchHistory, HistoryReader, TaskView};
-use titan_store::host_status::display_state_name;
 use titan_store::json::{bytes_to_json, format_line, format_timestamp};
 use titan_store::progress::{FailureSummary, ServiceReplicaProgress, TaskProgress, WorkerProgress};
 use titan_store::view::BatchView;
@@ -157,11 +156,12 @@ impl<'a> ListedFailure<'a> {
         let noun = if *count == 1 { "task" } else { "tasks" };
         let _ = writeln!(
             text,
-            "  {count} {noun} {state}: {} ({noun} {}{ellipsis})",
+            "  {count} {noun} {}: {} ({noun} {}{ellipsis})",
+            state.as_str(),
             printable(reason),
             printable(&ids.join(", "))
         );
-        if state == TaskLifecycle::Failed.as_str() {
+        if *state == TaskLifecycle::Failed {
             text.extend(self.tasks.iter().filter_map(describe_values).map(|line| line + "\n"));
         }
     }
@@ -237,9 +237,8 @@ fn format_text(batch: &StoredBatch, view: &BatchView, failures: &[ListedFailure<
     let total = progress.describe_total();
     let _ = write!(text, "  {} of {total} done", progress.completed);
     let unread_count = progress.expected_total.map_or(0, |total| total.saturating_sub(progress.total));
-    let pending = pending_count(view);
     // These tasks were cancelled for a reason of their own, which resuming does not remove.
-    let cancelled_groups = progress.failures.iter().filter(|group| group.state == TaskLifecycle::Cancelled.as_str());
+    let cancelled_groups = progress.failures.iter().filter(|group| group.state == TaskLifecycle::Cancelled);
     let stopped_count = match view.state {
         BatchLifecycle::Interrupted => {
             progress.cancelled.saturating_sub(cancelled_groups.map(|group| group.count).sum())
@@ -247,9 +246,10 @@ fn format_text(batch: &StoredBatch, view: &BatchView, failures: &[ListedFailure<
         _ => 0,
     };
     for (count, label) in [
+        (progress.reused, "reused"),
         (progress.running, "running"),
         (progress.scheduled, "scheduled"),
-        (pending, "pending"),
+        (progress.counts().pending(), "pending"),
         (progress.failed, "failed"),
         (progress.cancelled - stopped_count, "cancelled"),
         (stopped_count, "cancelled until resumed"),
@@ -265,6 +265,9 @@ fn format_text(batch: &StoredBatch, view: &BatchView, failures: &[ListedFailure<
     let _ = writeln!(text, "; started {} ago{owner_suffix}", human_duration(age));
     if let Some(time_left) = progress.describe_time_left().filter(|_| view.state == BatchLifecycle::Running) {
         let _ = writeln!(text, "  {time_left}");
+    }
+    for line in progress.jobs.lines() {
+        let _ = writeln!(text, "{line}");
     }
     write_workers(&mut text, view);
     write_service_replicas(&mut text, &progress.services);
@@ -313,11 +316,7 @@ fn write_workers(text: &mut String, view: &BatchView) {
         FoldedHosts::new(view.progress.workers.iter().collect(), |worker| worker.faults > 0 || worker.reason.is_some());
     let host_width = workers.listed.iter().map(|worker| printable(&worker.host).chars().count()).max().unwrap_or(0);
     for WorkerProgress { host, state, completed, faults, reason, running, .. } in &workers.listed {
-        let state = if view.state == BatchLifecycle::Running {
-            format!("{:<12}", display_state_name(state))
-        } else {
-            String::new()
-        };
+        let state = if view.state == BatchLifecycle::Running { format!("{:<12}", state.name()) } else { String::new() };
         let _ = write!(text, "  {:host_width$}  {state}{completed:5} done", printable(host));
         if *faults > 0 {
             let _ = write!(text, ", {}", pluralize(*faults, "host failure"));
@@ -356,7 +355,7 @@ fn write_service_replicas(text: &mut String, services: &[ServiceReplicaProgress]
         } else {
             String::new()
         };
-        let state = if state == "ended" { "stopped" } else { state.as_str() };
+        let state = state.name();
         let _ = write!(text, "  {}{replica_suffix} {state}", printable(service));
         let _ = write!(text, "{}", host.as_ref().map(|host| format!(" on {}", printable(host))).unwrap_or_default());
         let _ =
@@ -370,14 +369,6 @@ fn write_service_replicas(text: &mut String, services: &[ServiceReplicaProgress]
             failure.as_ref().map(|reason| format!("; last failure: {}", printable(reason))).unwrap_or_default()
         );
     }
-}
-
-/// Returns the number of tasks that are not counted in any other state.
-fn pending_count(view: &BatchView) -> u64 {
-    let progress = &view.progress;
-    progress.total
-        - (progress.scheduled + progress.running + progress.completed + progress.failed + progress.cancelled)
-            .min(progress.total)
 }
 
 fn suggested_resume_command(batch: &StoredBatch, view: &BatchView) -> Option<String> {
@@ -407,6 +398,8 @@ fn service_replica_json(replica: &ServiceReplicaProgress) -> Value {
 fn format_json(batch: &StoredBatch, view: &BatchView, failures: &[ListedFailure<'_>]) -> String {
     let progress = &view.progress;
     let header = batch.header.clone().unwrap_or_default();
+    let mut wait_reasons = progress.wait_reasons.clone();
+    wait_reasons.extend(progress.dependency_wait_reasons.iter().map(|reason| reason.as_str().into()));
     format_line(
         "status",
         json!({
@@ -427,14 +420,16 @@ fn format_json(batch: &StoredBatch, view: &BatchView, failures: &[ListedFailure<
             "on": view.holder.as_ref().map(|lock_holder| &lock_holder.host),
             "tasks": {
                 "total": progress.total, "growing": progress.is_growing, "final_total": progress.final_total(),
-                "pending": pending_count(view), "scheduled": progress.scheduled,
+                "pending": progress.counts().pending(), "scheduled": progress.scheduled,
                 "running": progress.running, "completed": progress.completed, "failed": progress.failed, "cancelled": progress.cancelled,
             },
+            "jobs": progress.jobs.to_json(),
+            "reused": progress.reused,
             "retries": progress.retries,
             "seconds": progress.elapsed_seconds,
             "workers": progress.workers,
             "services": progress.services.iter().map(service_replica_json).collect::<Vec<_>>(),
-            "waits": progress.wait_reasons,
+            "waits": wait_reasons,
             "upload": progress.upload,
             "download": progress.download,
             "failures": failures.iter().map(ListedFailure::to_json).collect::<Vec<_>>(),

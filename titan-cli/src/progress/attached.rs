@@ -1,13 +1,11 @@
 //! Progress bars for `titan attach`, which shows a batch that another process runs.
 
 use titan_config::text::printable;
-use titan_engine::tally::HostTally;
 use titan_manager::TaskCounts;
-use titan_store::host_status::HostStatus;
-use titan_store::progress::{BatchProgress, WorkerProgress};
+use titan_store::progress::BatchProgress;
 
 use super::bars::BarRenderer;
-use super::renderer::{ProgressSnapshot, RendererHandle};
+use super::renderer::{HostSnapshot, ProgressSnapshot, RendererHandle};
 use super::status_line::format_total;
 
 /// The progress bars of a batch that another process runs.
@@ -24,9 +22,9 @@ impl AttachedProgress {
 
     /// Renders the progress that the other process has published.
     pub(crate) fn update(&mut self, progress: &BatchProgress) {
-        let renderer = self.renderer.get_or_insert_with(|| {
-            RendererHandle::spawn(Box::new(BarRenderer::new(&self.batch_name, progress.workers.len(), None)))
-        });
+        let renderer = self
+            .renderer
+            .get_or_insert_with(|| RendererHandle::spawn(Box::new(BarRenderer::new(&self.batch_name, None))));
         renderer.tick(|| to_snapshot(progress));
     }
 
@@ -44,55 +42,20 @@ impl AttachedProgress {
 }
 
 fn to_snapshot(progress: &BatchProgress) -> ProgressSnapshot {
-    let &BatchProgress { scheduled, running, completed, failed, cancelled, .. } = progress;
     let (total, is_growing) = (progress.final_total().unwrap_or(progress.total), progress.final_total().is_none());
-    let counts = TaskCounts { total, scheduled, running, completed, failed, cancelled, is_growing };
-    let mut status_line = format!("{}/{}", completed + failed + cancelled, format_total(&counts));
-    if failed > 0 {
-        status_line.push_str(&format!(", {failed} failed"));
+    let counts = TaskCounts { total, is_growing, ..progress.counts() };
+    let mut status_line = format!("{}/{}", counts.finished(), format_total(&counts));
+    if counts.failed > 0 {
+        status_line.push_str(&format!(", {} failed", counts.failed));
     }
     status_line.extend(progress.describe_transfers().iter().map(|transfer| format!("; {transfer}")));
-    progress
-        .wait_reasons
-        .iter()
-        .for_each(|reason| status_line.push_str(&format!("; {}", printable(&reason.to_string()))));
-    ProgressSnapshot { status_line, counts, hosts: progress.workers.iter().map(to_host_tally).collect() }
-}
-
-fn to_host_tally(worker: &WorkerProgress) -> HostTally {
-    let (state, is_quarantined) = HostStatus::from_name(&worker.state);
-    HostTally {
+    status_line.extend(progress.wait_reasons.iter().map(|reason| format!("; {}", printable(&reason.to_string()))));
+    let hosts = progress.workers.iter().map(|worker| HostSnapshot {
         name: worker.host.clone(),
-        state,
-        is_quarantined,
-        // The state name is either "draining" or "drained".
-        is_drained: worker.state.starts_with("drain"),
-        completed_count: worker.completed,
+        status: worker.state,
         running_count: worker.running.len() as u64,
-        last_error: worker.reason.clone().map(|reason| (reason, None)),
-        ..HostTally::default()
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use titan_manager::journal::HostTraffic;
-
-    use super::*;
-
-    #[test]
-    fn host_state_names_round_trip() {
-        for state_name in ["starting", "healthy", "quarantined", "drained", "unhealthy", "restarting", "away", "down"] {
-            let worker = WorkerProgress {
-                host: "a".into(),
-                state: state_name.into(),
-                completed: 3,
-                faults: 0,
-                traffic: HostTraffic::default(),
-                reason: None,
-                running: Vec::new(),
-            };
-            assert_eq!(to_host_tally(&worker).state_name(), state_name);
-        }
-    }
+        completed_count: worker.completed,
+        problem: worker.reason.clone(),
+    });
+    ProgressSnapshot { status_line, counts, jobs: progress.jobs.clone(), hosts: hosts.collect() }
 }

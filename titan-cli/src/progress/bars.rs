@@ -1,20 +1,20 @@
-//! Progress bars for a terminal: one bar for the batch, and one line for each host that fits.
+//! Progress bars for a terminal: one bar for the batch, and one line for each job and host that fits.
 //!
 //! For a kernel, a live preview of the image may appear above the bars. The image arrives in rectangular *patches*.
 //! Every line, even one that is only text, is an indicatif [`ProgressBar`].
 
 use std::time::{Duration, Instant};
 
-use console::Term;
+use console::{Style, Term};
 use indicatif::{MultiProgress, ProgressBar, ProgressDrawTarget, ProgressStyle};
 use kernels::PreviewPatch;
 use kernels::raster::Size;
 use titan_config::text::{display_width, pad_to_width, printable, truncate_to_width};
-use titan_engine::tally::HostTally;
+use titan_store::job_progress::{JobProgress, JobState};
 
 use super::bar_terminal::BarTerminal;
 use super::preview::{PreviewArea, PreviewCanvas};
-use super::renderer::{ProgressSnapshot, Renderer};
+use super::renderer::{HostSnapshot, ProgressSnapshot, Renderer};
 use crate::stdio::print_stderr;
 
 /// Delay before the bars are first drawn, so that short batches show none.
@@ -25,13 +25,17 @@ const REFRESH_RATE_HZ: u8 = 10;
 const RESERVED_LINES: usize = 6;
 /// Maximum width of the name of the batch, and of a host.
 const MAX_NAME_COLUMNS: usize = 24;
+const JOB_BAR_COLUMNS: u64 = 10;
+/// Maximum number of lines for jobs, so that the messages above them stay visible.
+const MAX_JOB_LINES: usize = 15;
 
 pub(crate) struct BarRenderer {
     multi_progress: MultiProgress,
     total_bar: ProgressBar,
-    host_bars: Vec<ProgressBar>,
-    /// Maximum number of host lines that fit in the terminal.
-    max_host_lines: usize,
+    /// The lines of the jobs and the hosts.
+    lines: Vec<ProgressBar>,
+    /// Maximum number of these lines that fit in the terminal.
+    max_lines: usize,
     /// The preview image and the lines that show it above the bars. `None` until the first patch arrives.
     preview: Option<(PreviewCanvas, Vec<ProgressBar>)>,
     preview_area: Option<PreviewArea>,
@@ -43,29 +47,21 @@ pub(crate) struct BarRenderer {
 }
 
 impl BarRenderer {
-    pub(crate) fn new(title: &str, host_count: usize, preview_area: Option<PreviewArea>) -> Self {
-        Self { preview_area, ..Self::with_target(stderr_target(), terminal_height(), title, host_count) }
+    pub(crate) fn new(title: &str, preview_area: Option<PreviewArea>) -> Self {
+        Self { preview_area, ..Self::with_target(stderr_target(), terminal_height(), title) }
     }
 
-    fn with_target(target: ProgressDrawTarget, terminal_line_count: usize, title: &str, host_count: usize) -> Self {
+    fn with_target(target: ProgressDrawTarget, terminal_line_count: usize, title: &str) -> Self {
         let multi_progress = MultiProgress::with_draw_target(target);
         let style =
             ProgressStyle::with_template("{prefix} {bar:30.cyan/blue} {wide_msg}").expect("the template is valid");
         let total_bar = ProgressBar::hidden().with_style(style.progress_chars("━╸─")).with_prefix(format_name(title));
-        let host_style = ProgressStyle::with_template("{wide_msg}").expect("the template is valid");
-        // Reserve one line for the total bar and one for the cursor.
-        let max_host_lines = terminal_line_count.saturating_sub(2).max(1);
-        let listed_host_count = if host_count > max_host_lines { max_host_lines - 1 } else { host_count };
-        // The hosts that do not fit are summarized in one overflow line.
-        let overflow_line_count = usize::from(listed_host_count < host_count);
-        let host_bars = (0..listed_host_count + overflow_line_count)
-            .map(|_| ProgressBar::hidden().with_style(host_style.clone()))
-            .collect();
         Self {
             multi_progress,
             total_bar,
-            host_bars,
-            max_host_lines,
+            lines: Vec::new(),
+            // Reserve one line for the total bar and one for the cursor.
+            max_lines: terminal_line_count.saturating_sub(2).max(1),
             preview: None,
             preview_area: None,
             started_at: Instant::now(),
@@ -95,8 +91,16 @@ impl BarRenderer {
             line.tick();
         }
         self.total_bar = self.multi_progress.add(self.total_bar.clone());
-        for bar in &mut self.host_bars {
-            *bar = self.multi_progress.add(bar.clone());
+    }
+
+    fn set_lines(&mut self, texts: Vec<String>) {
+        // Hosts may be added while the batch runs.
+        while self.lines.len() < texts.len() {
+            let style = ProgressStyle::with_template("{wide_msg}").expect("the template is valid");
+            self.lines.push(self.multi_progress.add(ProgressBar::hidden().with_style(style)));
+        }
+        for (line, text) in self.lines.iter().zip(texts.into_iter().chain(std::iter::repeat(String::new()))) {
+            line.set_message(text);
         }
     }
 }
@@ -154,28 +158,19 @@ impl Renderer for BarRenderer {
         }
         // Clearing the preview before each redraw would flicker. The lines are padded, so overwriting them is enough.
         self.multi_progress.set_move_cursor(self.preview.is_some());
-        let ProgressSnapshot { status_line, counts, hosts } = snapshot;
-        match counts.is_growing {
-            true => self.total_bar.unset_length(),
-            false => self.total_bar.set_length(counts.total),
+        let ProgressSnapshot { status_line, counts, jobs, hosts } = snapshot;
+        if counts.is_growing {
+            self.total_bar.unset_length();
+        } else {
+            self.total_bar.set_length(counts.total);
         }
         self.total_bar.set_position(counts.completed + counts.failed);
         self.total_bar.set_message(status_line.clone());
-        let name_width = hosts.iter().map(|host| display_width(&format_name(&host.name))).max().unwrap_or(0);
-        // Hosts may be added while the batch runs.
-        while let Some(last_bar) =
-            self.host_bars.last().filter(|_| self.host_bars.len() < hosts.len().min(self.max_host_lines))
-        {
-            self.host_bars.push(self.multi_progress.add(ProgressBar::hidden().with_style(last_bar.style())));
-        }
-        let has_overflow = hosts.len() > self.host_bars.len();
-        for (index, bar) in self.host_bars.iter().enumerate() {
-            let is_last = index + 1 == self.host_bars.len();
-            bar.set_message(match has_overflow && is_last {
-                true => format_overflow_line(&hosts[index..]),
-                false => format_host_line(&hosts[index], name_width),
-            });
-        }
+        // The hosts can claim half of the lines, and get any that the jobs leave.
+        let max_job_lines = self.max_lines - hosts.len().min(self.max_lines.div_ceil(2));
+        let mut lines = jobs.lines_with(max_job_lines.min(MAX_JOB_LINES), &format_job_bar);
+        lines.extend(format_host_lines(hosts, self.max_lines - lines.len()));
+        self.set_lines(lines);
         self.restore();
     }
 
@@ -183,7 +178,7 @@ impl Renderer for BarRenderer {
         self.multi_progress.set_move_cursor(false);
         let preview = self.preview.take();
         let preview_lines = preview.iter().flat_map(|(_, preview_lines)| preview_lines);
-        for bar in self.host_bars.iter().chain([&self.total_bar]).chain(preview_lines) {
+        for bar in self.lines.iter().chain([&self.total_bar]).chain(preview_lines) {
             bar.finish_and_clear();
         }
         let _ = self.multi_progress.clear();
@@ -208,22 +203,50 @@ fn format_name(name: &str) -> String {
     truncate_to_width(&printable(name), MAX_NAME_COLUMNS)
 }
 
-fn format_host_line(host: &HostTally, name_width: usize) -> String {
+/// Draws the fraction of a job's tasks that have finished, in the color of its state.
+fn format_job_bar(job: &JobProgress) -> String {
+    let style = Style::new().for_stderr();
+    let finished_style = match job.state() {
+        _ if job.counts.failed > 0 => style.clone().red(),
+        JobState::Done => style.clone().green(),
+        JobState::Reused | JobState::Cancelled => style.clone().dim(),
+        JobState::Running | JobState::Waiting | JobState::Failed => style.clone().cyan(),
+    };
+    // A job without tasks has finished.
+    let finished_columns =
+        (JOB_BAR_COLUMNS * job.counts.finished()).checked_div(job.counts.total).unwrap_or(JOB_BAR_COLUMNS);
+    let finished = "━".repeat(finished_columns as usize);
+    let rest = "─".repeat(JOB_BAR_COLUMNS.saturating_sub(finished_columns) as usize);
+    format!("{}{}  ", finished_style.apply_to(finished), style.blue().apply_to(rest))
+}
+
+/// Returns a line for each host. The hosts that do not fit share the last one.
+fn format_host_lines(hosts: &[HostSnapshot], max_lines: usize) -> Vec<String> {
+    let (listed, folded) = hosts.split_at(if hosts.len() > max_lines { max_lines - 1 } else { hosts.len() });
+    let name_width = listed.iter().map(|host| display_width(&format_name(&host.name))).max().unwrap_or(0);
+    let mut lines: Vec<String> = listed.iter().map(|host| format_host_line(host, name_width)).collect();
+    if !folded.is_empty() {
+        lines.push(format_overflow_line(folded));
+    }
+    lines
+}
+
+fn format_host_line(host: &HostSnapshot, name_width: usize) -> String {
     let name = pad_to_width(&format_name(&host.name), name_width);
     let mut line = format!(
         "  {name}  {:12} {:3} running  {:5} done",
-        host.display_state_name(),
+        host.status.name(),
         host.running_count,
         host.completed_count
     );
-    if let (Some((reason, _)), false) = (&host.last_error, host.is_available()) {
+    if let Some(reason) = &host.problem {
         line.push_str("  ");
         line.push_str(&printable(reason));
     }
     line
 }
 
-fn format_overflow_line(hosts: &[HostTally]) -> String {
+fn format_overflow_line(hosts: &[HostSnapshot]) -> String {
     let running: u64 = hosts.iter().map(|host| host.running_count).sum();
     let completed: u64 = hosts.iter().map(|host| host.completed_count).sum();
     format!("  and {} more hosts  {running} running  {completed} done", hosts.len())
@@ -245,6 +268,7 @@ fn terminal_height() -> usize {
 mod tests {
     use indicatif::{InMemoryTerm, TermLike};
     use titan_manager::TaskCounts;
+    use titan_store::job_progress::JobList;
 
     use super::*;
     use crate::progress::status_line::format_status_line;
@@ -252,21 +276,25 @@ mod tests {
 
     const TERMINAL_COLUMNS: u16 = 70;
 
-    fn render(host_count: usize, terminal_line_count: u16) -> String {
+    fn render(job_count: u32, host_count: usize, terminal_line_count: u16) -> String {
         let term = InMemoryTerm::new(terminal_line_count, TERMINAL_COLUMNS);
-        let _renderer = draw_bars(&term, host_count);
+        let _renderer = draw_bars(&term, job_count, host_count);
         term.contents()
     }
 
-    fn draw_bars(term: &InMemoryTerm, host_count: usize) -> BarRenderer {
+    fn draw_bars(term: &InMemoryTerm, job_count: u32, host_count: usize) -> BarRenderer {
         let tally = BatchTally::new((0..host_count).map(|index| format!("host{index}")));
         let terminal = Box::new(BarTerminal::new(term.clone()));
         let target = ProgressDrawTarget::term_like_with_hz(terminal, /* refresh_rate */ u8::MAX);
-        let mut renderer = BarRenderer::with_target(target, usize::from(term.height()), "mandelbrot", host_count);
+        let mut renderer = BarRenderer::with_target(target, usize::from(term.height()), "mandelbrot");
         renderer.started_at = Instant::now().checked_sub(FIRST_DRAW_DELAY).unwrap();
         let counts = TaskCounts { total: 16, completed: 4, running: 2, ..TaskCounts::default() };
+        let hosts = tally.hosts.iter().map(|host| HostSnapshot { name: host.name.clone(), ..HostSnapshot::default() });
+        let job = |job| JobProgress { job, name: format!("job{job}"), counts, ..JobProgress::default() };
+        let jobs =
+            JobList { listed: (0..job_count).map(job).collect(), is_pipeline: job_count > 1, ..JobList::default() };
         let snapshot =
-            ProgressSnapshot { status_line: format_status_line(&tally, &counts), counts, hosts: tally.hosts };
+            ProgressSnapshot { status_line: format_status_line(&tally, &counts), counts, jobs, hosts: hosts.collect() };
         for _ in 0..3 {
             renderer.tick(&snapshot);
             renderer.total_bar.tick();
@@ -280,7 +308,7 @@ mod tests {
             for redraw_count in 0..3 {
                 let term = InMemoryTerm::new(24, TERMINAL_COLUMNS);
                 term.write_line("one").unwrap();
-                let mut renderer = draw_bars(&term, 2);
+                let mut renderer = draw_bars(&term, /* job_count */ 1, /* host_count */ 2);
                 if is_erased {
                     renderer.erase();
                     term.write_line("two").unwrap();
@@ -299,17 +327,28 @@ mod tests {
     fn draws_total_bar_and_one_line_per_host() {
         let host_count = 2;
         let terminal_line_count = 24;
-        let screen = render(host_count, terminal_line_count);
+        let screen = render(/* job_count */ 1, host_count, terminal_line_count);
         assert_eq!(screen.lines().count(), 3, "{screen}");
         assert!(screen.starts_with("mandelbrot ━") && screen.contains("4/16"), "{screen}");
         assert!(screen.contains("  host1  starting       0 running      0 done"), "{screen}");
     }
 
     #[test]
+    fn jobs_and_hosts_share_a_terminal_of_any_height() {
+        let screen = render(/* job_count */ 2, /* host_count */ 1, 24);
+        assert_eq!(screen.lines().nth(2), Some("  job1  ━━────────  4/16 done, 2 running, 10 waiting"), "{screen}");
+        for terminal_line_count in 4..30 {
+            let screen = render(/* job_count */ 40, /* host_count */ 40, terminal_line_count);
+            assert_eq!(screen.lines().count(), usize::from(terminal_line_count) - 1, "{screen}");
+            assert!(screen.contains(" more jobs ") && screen.contains(" more hosts "), "{screen}");
+        }
+    }
+
+    #[test]
     fn hosts_that_do_not_fit_share_one_line() {
         let host_count = 50;
         let terminal_line_count = 10;
-        let screen = render(host_count, terminal_line_count);
+        let screen = render(/* job_count */ 1, host_count, terminal_line_count);
         assert!(screen.lines().count() <= 9, "{screen}");
         assert!(screen.contains("and 43 more hosts"), "{screen}");
     }

@@ -21,9 +21,10 @@ pub(super) fn format_transfers(upload: Option<TransferProgress>, download: Optio
 /// Formats a notification as a JSON event. Returns `None` if it has no corresponding event.
 pub(super) fn format_notification(notification: &Notification, tally: &BatchTally) -> Option<String> {
     let host_event = |host: &HostId, reason: Option<&str>| {
-        let state = tally.hosts[host.0 as usize].state_name();
+        let state = tally.hosts[host.0 as usize].status();
         Some(format_line("host", json!({ "host": tally.host_name(*host), "state": state, "reason": reason })))
     };
+    let is_reused = matches!(notification, Notification::Manager(report) if report.reused_task().is_some());
     let task_event = |task: &TaskId,
                       state: &str,
                       host: Option<&HostId>,
@@ -32,6 +33,7 @@ pub(super) fn format_notification(notification: &Notification, tally: &BatchTall
         let host = host.map(|host| tally.host_name(*host));
         let body = json!({
             "job": task.job.0, "task": task.index, "state": state, "host": host, "seconds": run_secs, "reason": reason,
+            "reused": is_reused,
         });
         Some(format_line("task", body))
     };
@@ -55,6 +57,7 @@ pub(super) fn format_notification(notification: &Notification, tally: &BatchTall
             ManagerReport::Started { task, host, .. } | ManagerReport::Adopted { task, host, .. } => {
                 task_event(task, "RUNNING", Some(host), None, None)
             }
+            ManagerReport::Completed { task, .. } if is_reused => task_event(task, "COMPLETED", None, Some(0.0), None),
             ManagerReport::Completed { task, host, run_time, .. } => {
                 task_event(task, "COMPLETED", Some(host), Some(run_time.as_secs_f64()), None)
             }

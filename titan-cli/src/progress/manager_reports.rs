@@ -105,6 +105,9 @@ impl ProgressDisplay {
     }
 
     fn format_task_report(&mut self, report: &ManagerReport) -> Option<String> {
+        if let Some(task) = report.reused_task() {
+            return (self.verbosity > 0).then(|| format!("task {}: reused", self.monitor.task_names.id(task)));
+        }
         let host_name = |host: &HostId| printable(self.monitor.tally.host_name(*host));
         match report {
             ManagerReport::AttemptFailed { task, host, reason, attempt_number, max_attempts, retry_after, .. } => {

@@ -52,7 +52,7 @@ use failure_examples::FailureExamples;
 pub(crate) use manager_reports::describe_control;
 pub(crate) use preview::PreviewArea;
 pub(crate) use renderer::RendererHandle;
-use renderer::{ProgressSnapshot, Renderer};
+use renderer::{HostSnapshot, ProgressSnapshot, Renderer};
 
 /// Maximum number of failures that are reported as they occur. The rest appear only in the summary.
 const MAX_REPORTED_FAILURES: u32 = 10;
@@ -157,7 +157,7 @@ impl ProgressDisplay {
             output.progress == ProgressMode::Auto && mode == ProgressMode::Bar && batch.kind == BatchKind::Kernel;
         let preview_area = wants_preview.then(|| bars::available_preview_area(host_count)).flatten();
         let renderer: Box<dyn Renderer> = match mode {
-            ProgressMode::Bar => Box::new(bars::BarRenderer::new(&batch.name, host_count, preview_area)),
+            ProgressMode::Bar => Box::new(bars::BarRenderer::new(&batch.name, preview_area)),
             ProgressMode::None | ProgressMode::Json => Box::new(MessageOnlyRenderer),
             ProgressMode::Plain | ProgressMode::Auto => Box::new(plain::PlainRenderer::new(Instant::now())),
         };
@@ -439,7 +439,7 @@ impl BatchObserver for ProgressDisplay {
             self.print_raw(event);
         }
         let blocked_reason = self.monitor.tick(view);
-        let BatchMonitor { tally, batch_dir, .. } = &self.monitor;
+        let BatchMonitor { tally, batch_dir, task_names, .. } = &self.monitor;
         self.renderer.tick(|| {
             let manager = view.manager;
             let counts = tally.expected_counts(manager.counts());
@@ -453,7 +453,14 @@ impl BatchObserver for ProgressDisplay {
             let transfers = describe_transfers(tally.transfers.upload(now), tally.transfers.download(now));
             let mut status_line = status_line::format_status_line(tally, &counts);
             status_line.extend(transfers.iter().map(|transfer| format!("; {transfer}")).chain(wait_reasons));
-            ProgressSnapshot { status_line, counts, hosts: tally.hosts.clone() }
+            let hosts = tally.hosts.iter().zip((0..).map(HostId)).map(|(host, id)| HostSnapshot {
+                name: host.name.clone(),
+                status: host.status(),
+                running_count: host.running_count,
+                completed_count: view.totals.counters.host(id).completed,
+                problem: host.problem().map(str::to_owned),
+            });
+            ProgressSnapshot { status_line, counts, jobs: view.jobs(&task_names.naming), hosts: hosts.collect() }
         });
         blocked_reason.into_iter().for_each(|reason| self.on_notification(&Notification::Blocked { reason }));
     }

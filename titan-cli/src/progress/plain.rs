@@ -1,4 +1,4 @@
-//! Progress for logs and pipes: one status line after 10 seconds, then at intervals that double up to 5 minutes.
+//! Progress for logs and pipes: the status line and the jobs after 10 seconds, then at intervals that double up to 5 minutes.
 
 use std::time::{Duration, Instant};
 
@@ -33,6 +33,9 @@ impl Renderer for PlainRenderer {
     fn tick(&mut self, snapshot: &ProgressSnapshot) {
         if self.advance_if_due(Instant::now()) {
             self.print_line(&format!("titan: {}", snapshot.status_line));
+            for line in snapshot.jobs.lines() {
+                self.print_line(&line);
+            }
         }
     }
 }

@@ -9,8 +9,9 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use kernels::PreviewPatch;
-use titan_engine::tally::HostTally;
 use titan_manager::TaskCounts;
+use titan_store::host_status::HostStatus;
+use titan_store::job_progress::JobList;
 
 use crate::stdio::print_stderr;
 
@@ -46,7 +47,18 @@ pub(super) struct ProgressSnapshot {
     /// A one-line summary, such as `12/64, 3.1/s, about 20 s left`.
     pub(super) status_line: String,
     pub(super) counts: TaskCounts,
-    pub(super) hosts: Vec<HostTally>,
+    pub(super) jobs: JobList,
+    pub(super) hosts: Vec<HostSnapshot>,
+}
+
+#[derive(Debug, Clone, Default)]
+pub(super) struct HostSnapshot {
+    pub(super) name: String,
+    pub(super) status: HostStatus,
+    pub(super) running_count: u64,
+    pub(super) completed_count: u64,
+    /// Why the host is unavailable.
+    pub(super) problem: Option<String>,
 }
 
 /// A wrapper that pauses a renderer during an SSH prompt.

@@ -15,8 +15,8 @@ pub(super) fn format_status_line(tally: &BatchTally, counts: &TaskCounts) -> Str
     if tally.is_stopping {
         return format!("{} of {} done, stopping", counts.completed, format_total(counts));
     }
-    let finished_count = counts.completed + counts.failed + counts.cancelled;
-    let waiting_count = counts.total - finished_count - counts.running;
+    let finished_count = counts.finished();
+    let waiting_count = counts.waiting();
     let mut text = format!("{finished_count}/{}", format_total(counts));
     if let Some(first_started_at) = tally.first_task_started_at
         && tally.completed_count > 0

@@ -37,7 +37,7 @@ const MIN_LISTED_TRAFFIC_BYTES: u64 = 1 << 20;
 /// A shorter shutdown is not worth mentioning.
 const MIN_LISTED_SHUTDOWN: Duration = Duration::from_millis(100);
 
-/// Formats a run's summary: a headline, the hosts, the failures, and a breakdown of the elapsed time.
+/// Formats a run's summary: a headline, the jobs, the hosts, the failures, and a breakdown of the elapsed time.
 pub(crate) struct SummaryFormatter<'a> {
     pub(crate) summary: &'a RunSummary<'a>,
     pub(crate) progress: &'a ProgressDisplay,
@@ -50,34 +50,42 @@ pub(crate) struct SummaryFormatter<'a> {
 impl SummaryFormatter<'_> {
     pub(crate) fn format(&self) -> String {
         let mut lines = vec![self.headline()];
-        let hosts = FoldedHosts::new(self.summary.tally.current_hosts().collect(), |host| {
-            host.failed_attempt_count + host.fault_count > 0 || (!host.is_available() && host.last_error.is_some())
-        });
-        let name_width = hosts.listed.iter().map(|host| display_width(&printable(&host.name))).max().unwrap_or(0);
-        for host in &hosts.listed {
-            let noun = if host.completed_count == 1 { "task" } else { "tasks" };
-            let name = pad_to_width(&printable(&host.name), name_width);
-            let mut line = format!("  {name}  {:5} {noun}", host.completed_count);
-            if host.failed_attempt_count > 0 {
-                line.push_str(&format!(", {}", pluralize(host.failed_attempt_count, "failed attempt")));
-            }
-            if host.fault_count > 0 {
-                line.push_str(&format!(", {}", pluralize(host.fault_count, "host failure")));
-            }
-            if !host.is_available() {
-                let reason = host.last_error.as_ref().map(|(reason, _)| format!(": {}", printable(reason)));
-                line.push_str(&format!("  ({}{})", host.display_state_name(), reason.unwrap_or_default()));
-            }
-            lines.push(line);
-        }
-        let folded_task_count = hosts.folded.iter().map(|host| host.completed_count).sum();
-        lines.extend(hosts.overflow_line(&pluralize(folded_task_count, "task")));
+        lines.extend(self.summary.jobs().lines());
+        lines.extend(self.host_lines());
         lines.extend(self.traffic_line());
         lines.extend(self.failure_lines());
         if self.batch.kind != BatchKind::Command && !matches!(self.mode, RunMode::Download(_)) {
             lines.push(self.phases_line());
         }
         lines.join("\n")
+    }
+
+    fn host_lines(&self) -> Vec<String> {
+        let hosts = self.summary.tally.current_hosts().map(|(id, host)| (host, self.summary.totals.counters.host(id)));
+        let hosts = FoldedHosts::new(hosts.collect(), |(host, counts)| {
+            counts.failed_attempts + counts.faults > 0 || host.problem().is_some()
+        });
+        let name_width = hosts.listed.iter().map(|(host, _)| display_width(&printable(&host.name))).max().unwrap_or(0);
+        let mut lines = Vec::new();
+        for (host, counts) in &hosts.listed {
+            let noun = if counts.completed == 1 { "task" } else { "tasks" };
+            let name = pad_to_width(&printable(&host.name), name_width);
+            let mut line = format!("  {name}  {:5} {noun}", counts.completed);
+            if counts.failed_attempts > 0 {
+                line.push_str(&format!(", {}", pluralize(counts.failed_attempts, "failed attempt")));
+            }
+            if counts.faults > 0 {
+                line.push_str(&format!(", {}", pluralize(counts.faults, "host failure")));
+            }
+            if !host.is_available() {
+                let reason = host.problem().map(|reason| format!(": {}", printable(reason)));
+                line.push_str(&format!("  ({}{})", host.status().name(), reason.unwrap_or_default()));
+            }
+            lines.push(line);
+        }
+        let folded_task_count = hosts.folded.iter().map(|(_, counts)| counts.completed).sum();
+        lines.extend(hosts.overflow_line(&pluralize(folded_task_count, "task")));
+        lines
     }
 
     fn phases_line(&self) -> String {
@@ -123,13 +131,11 @@ impl SummaryFormatter<'_> {
         if let Some(BatchCompletion { reason: FinishReason::Halted(_), cancelled, .. }) = self.summary.completion {
             line.push_str(&format!(", halted with {cancelled} cancelled"));
         }
-        if let Some(reused_tasks) =
-            delivery.map(|delivery| delivery.reused_tasks).filter(|reused_tasks| *reused_tasks > 0)
-        {
-            line.push_str(&format!(", {reused_tasks} reused"));
-        }
-        if self.summary.tally.retry_count > 0 {
-            line.push_str(&format!(", {} retried", self.summary.tally.retry_count));
+        let counters = &self.summary.totals.counters;
+        for (count, label) in [(counters.reused_count(), "reused"), (counters.retry_count(), "retried")] {
+            if count > 0 {
+                line.push_str(&format!(", {count} {label}"));
+            }
         }
         // Show a kernel's throughput only for a new batch. If an earlier run did some of the work, the rate is unknown.
         let kernel_report =
@@ -178,7 +184,7 @@ impl SummaryFormatter<'_> {
             }
             lines.join("\n")
         };
-        tally.failure_groups.as_slice().iter().map(format_group).collect()
+        self.summary.totals.failure_groups.as_slice().iter().map(format_group).collect()
     }
 }
 

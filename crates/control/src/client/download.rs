@@ -191,9 +191,7 @@ impl BatchClient {
                 FollowEvent::Status(progress) => {
                     let progress = progress.with_completed_commands(&self.batch.path);
                     DetachRecord::cache_progress(&self.batch.path, &progress);
-                    progress
-                        .blocked_reason
-                        .map(|reason| DownloadEvent::Notification(Notification::Blocked { reason: reason.to_string() }))
+                    Some(DownloadEvent::Progress(Box::new(progress)))
                 }
             };
             if let Some(message) = download_event {

@@ -13,7 +13,7 @@ use std::time::Duration;
 use titan_config::paths::MIRRORED_FILES_DIR;
 use titan_config::{Error, ErrorKind};
 use titan_engine::driver::notification::Notification;
-use titan_engine::driver::{BatchObserver, ManagerView};
+use titan_engine::driver::{BatchObserver, BatchTotals, ManagerView};
 use titan_engine::outcome::BatchOutcome;
 use titan_engine::run::{EngineOptions, PreparedBatch};
 use titan_engine::summary::RunSummary;
@@ -144,7 +144,8 @@ async fn run_as_leader(
         let command_and_guard =
             recovered.batch.output.on_finish.take().map(|command| (command, daemon.active_downloads.subscribe()));
         let batch_name = recovered.batch.name.clone();
-        let (completion, tally, naming) = run_manager(daemon, leadership, recovered, requests).await?;
+        let FinishedRun { completion, totals, tally, naming } =
+            run_manager(daemon, leadership, recovered, requests).await?;
         // A client asks for the logs as soon as it sees the batch finish, so publish their last lines before that.
         if let Some(context) = &mut *lock(&daemon.leader_context) {
             context.progress.get_or_insert_default().logs = service_logs::read_tails(work_dir);
@@ -156,6 +157,7 @@ async fn run_as_leader(
                 batch_name: &batch_name,
                 outcome,
                 completion: Some(completion),
+                totals: &totals,
                 tally: &tally,
                 naming: &naming,
                 ended_at: std::time::Instant::now(),
@@ -198,12 +200,20 @@ async fn run_as_leader(
     daemon.remove_all().await.map(drop)
 }
 
+/// What the summary of a finished batch is made from.
+struct FinishedRun {
+    completion: BatchCompletion,
+    totals: BatchTotals,
+    tally: BatchTally,
+    naming: Arc<TaskNaming>,
+}
+
 async fn run_manager(
     daemon: &Arc<Daemon>,
     leadership: &Leadership,
     RecoveredBatch { batch, directory, state }: RecoveredBatch,
     requests: mpsc::Receiver<RequestEnvelope>,
-) -> io::Result<(BatchCompletion, BatchTally, Arc<TaskNaming>)> {
+) -> io::Result<FinishedRun> {
     let transport = Arc::new(DaemonTransport::new(daemon, leadership.clone(), &batch.cluster));
     let TaskCounts { total, completed, failed, .. } = state.counts();
     // A usage error would recur on every replica, so finish the batch instead of resigning. The user can then download
@@ -212,12 +222,12 @@ async fn run_manager(
         ErrorKind::Usage => {
             tracing::error!(%error, "the batch cannot run on its hosts");
             let cancelled = total.saturating_sub(completed + failed);
-            let tally = BatchTally::new(batch.cluster.names().map(str::to_owned));
-            Ok((
-                BatchCompletion { reason: FinishReason::NoWorkers, completed, failed, cancelled },
-                tally,
-                Arc::default(),
-            ))
+            Ok(FinishedRun {
+                completion: BatchCompletion { reason: FinishReason::NoWorkers, completed, failed, cancelled },
+                totals: BatchTotals::default(),
+                tally: BatchTally::new(batch.cluster.names().map(str::to_owned)),
+                naming: Arc::default(),
+            })
         }
         _ => Err(io::Error::other(error)),
     };
@@ -227,7 +237,7 @@ async fn run_manager(
         Ok(prepared) => prepared,
         Err(error) => return handle_error(error),
     };
-    let mut tally = BatchTally::from_recovered(&batch, prepared.host_names(), prepared.recovered());
+    let mut tally = BatchTally::for_batch(&batch, prepared.host_names());
     // Backdate the start time, so that the elapsed time includes the terms of earlier leaders.
     let elapsed = Duration::from_millis(now_ms().saturating_sub(prepared.recovered().resumed_at_ms));
     tally.started_at = tally.started_at.checked_sub(elapsed).unwrap_or(tally.started_at);
@@ -253,7 +263,9 @@ async fn run_manager(
     };
     match (report.write_error, report.completion) {
         (Some(error), _) => Err(error),
-        (None, Some(completion)) => Ok((completion, publisher.tally, publisher.naming)),
+        (None, Some(completion)) => {
+            Ok(FinishedRun { completion, totals: report.totals, tally: publisher.tally, naming: publisher.naming })
+        }
         (None, None) => Err(io::Error::other("the manager stopped without a result")),
     }
 }
@@ -263,7 +275,6 @@ struct StatusPublisher<'a> {
     daemon: &'a Daemon,
     work_dir: &'a Path,
     checkpoints: &'a CheckpointReplicator<'a>,
-    /// Statistics about the batch, collected from the notifications.
     tally: BatchTally,
     naming: Arc<TaskNaming>,
     next_report_at: Instant,
@@ -319,7 +330,7 @@ impl BatchObserver for StatusPublisher<'_> {
     fn on_refresh(&mut self, view: ManagerView<'_>) {
         if Instant::now() >= self.next_report_at {
             self.next_report_at = Instant::now() + REPORT_INTERVAL;
-            self.tally.apply_controls(view.manager.controls());
+            self.tally.refresh(view);
             let progress = BatchProgress {
                 logs: service_logs::read_tails(self.work_dir),
                 ..batch_progress(&self.tally, view, &self.naming)

@@ -9,8 +9,11 @@ use std::io;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use titan_manager::journal::{AddedHost, DurabilityGate, JournalEntry};
-use titan_manager::{FinishReason, HostId, Manager, ManagerEffect, ManagerEvent, ManagerRecord};
+use titan_manager::journal::{AddedHost, DurabilityGate, JournalEntry, RecoveredState, TimelineEvent};
+use titan_manager::{
+    AttemptEnd, EndCause, FinishReason, HostId, Manager, ManagerConfig, ManagerEffect, ManagerEvent, ManagerRecord,
+    StartedAttempt,
+};
 use titan_proto::id::TaskId;
 use titan_proto::message::ResultSummary;
 use titan_proto::time::Timestamp;
@@ -24,7 +27,7 @@ use tokio::time::{Instant, interval};
 
 use super::clock::DriverClock;
 use super::notification::Notification;
-use super::{BatchDisposition, BatchObserver, ManagerView, REFRESH_INTERVAL, RunReport};
+use super::{BatchDisposition, BatchObserver, BatchTotals, ManagerView, REFRESH_INTERVAL, RunReport};
 use crate::sinks::{FinishOptions, SinkCommand, SinkEvent, SinkThread, is_disk_unwritable};
 
 /// A kernel result is not synced to disk if computing it took less than this, because recomputing it after a power
@@ -41,6 +44,8 @@ pub(crate) struct BatchCore<'a> {
     pub(super) report: RunReport,
     /// Names of all hosts that the batch has ever had, indexed by host ID.
     pub(super) host_names: Vec<String>,
+    /// The attempts that the leader last listed as running, if `manager` only follows it.
+    pub(super) leader_attempts: Vec<StartedAttempt>,
     /// The first error that deferred the delivery of a result until the batch is resumed.
     pub(super) delivery_error: Option<io::Error>,
     /// Number of tasks whose output files the sinks are currently committing, that is, extracting to their
@@ -66,7 +71,8 @@ pub(super) enum IoProgress {
 
 impl<'a> BatchCore<'a> {
     pub(crate) fn new(
-        manager: Manager,
+        config: ManagerConfig,
+        mut recovered: RecoveredState,
         host_names: &[String],
         directory: &BatchDir,
         sinks: SinkThread,
@@ -79,15 +85,17 @@ impl<'a> BatchCore<'a> {
             // Other replicas see only committed entries, so an attempt may start only once its entry is committed.
             RecoveryScope::AnyReplica { .. } => DurabilityGate::new(appended_position).holding_starts(),
         };
+        let totals = BatchTotals::take_from(&mut recovered);
         Self {
-            manager,
+            manager: Manager::resumed(config, recovered),
             clock: DriverClock::start(now_ms()),
             commit_status: journal.commit_status(),
             journal,
             sinks,
             observer,
-            report: RunReport::default(),
+            report: RunReport { totals, ..RunReport::default() },
             host_names: host_names.to_vec(),
+            leader_attempts: Vec::new(),
             delivery_error: None,
             pending_output_commits: 0,
             spool: directory.spool(),
@@ -107,10 +115,16 @@ impl<'a> BatchCore<'a> {
         self.queued_events.push_back(event);
     }
 
-    /// Journals an entry that does not come from the manager. Later effects wait until it is committed, as they do for
-    /// the manager's records.
-    pub(super) fn append_entry(&mut self, entry: JournalEntry) {
-        self.appended_position = self.journal.append([entry], None);
+    /// Journals an entry, and counts what it describes. Later effects wait until it is committed.
+    pub(super) fn append_entry(&mut self, entry: JournalEntry, file_to_sync: Option<PathBuf>) {
+        self.report.totals.counters.apply(&entry);
+        self.appended_position = self.journal.append([entry], file_to_sync);
+    }
+
+    /// Like [`Self::append_entry`], for entries on which no effect depends.
+    pub(super) fn append_notes(&mut self, entries: impl IntoIterator<Item = JournalEntry>) {
+        let counters = &mut self.report.totals.counters;
+        self.journal.append(entries.into_iter().inspect(|entry| counters.apply(entry)), None);
     }
 
     /// Journals a new host, and announces it to the sinks and the observer.
@@ -118,7 +132,7 @@ impl<'a> BatchCore<'a> {
         let host = added_host.add_to(&mut self.host_names);
         self.observer.on_notification(&Notification::HostAdded { host, name: added_host.name.clone() });
         self.sinks.enqueue(SinkCommand::SetHostNames(self.host_names.as_slice().into()));
-        self.append_entry(JournalEntry::HostAdded(added_host));
+        self.append_entry(JournalEntry::HostAdded(added_host), None);
         host
     }
 
@@ -130,6 +144,7 @@ impl<'a> BatchCore<'a> {
                 return Some(effect);
             }
             while let Some(effect) = self.queued_effects.pop_front() {
+                self.report.totals.on_effect(&effect);
                 if let Some(effect) = self.durability_gate.submit(self.appended_position, effect) {
                     return Some(effect);
                 }
@@ -162,6 +177,7 @@ impl<'a> BatchCore<'a> {
             | ManagerEffect::Report(_)
             | ManagerEffect::CloseSession { .. }
             | ManagerEffect::ReadRows { .. }
+            | ManagerEffect::AttemptEnded(AttemptEnd { cause: EndCause::Succeeded, .. })
             | ManagerEffect::AcceptResult { is_empty: true, .. } => {}
             ManagerEffect::AcceptResult { attempt, task, .. } => {
                 self.spool.assign(attempt, task).unwrap_or_else(|error| self.stop_with_write_error(error));
@@ -178,7 +194,13 @@ impl<'a> BatchCore<'a> {
             ManagerEffect::Record(record) => {
                 let result_file = self.result_file_to_sync(&record);
                 let entry = JournalEntry::Manager { record, at_ms: at_ms.unwrap_or_else(now_ms) };
-                self.appended_position = self.journal.append([entry], result_file);
+                self.append_entry(entry, result_file);
+            }
+            ManagerEffect::AttemptEnded(AttemptEnd { started, run_time, cause: EndCause::Wasted(reason) }) => {
+                let StartedAttempt { task, attempt, host, elapsed } = started;
+                let ran_ms = run_time.unwrap_or(elapsed).as_millis() as u64;
+                let event = TimelineEvent::AttemptWasted { task, attempt, host, ran_ms, reason };
+                self.append_notes([JournalEntry::Timeline { event, at_ms: now_ms() }]);
             }
             ManagerEffect::Deliver(outcome) => {
                 self.sinks.enqueue(SinkCommand::TaskFinished(outcome, at_ms.unwrap_or_else(now_ms)));
@@ -283,11 +305,18 @@ impl<'a> BatchCore<'a> {
     }
 
     fn refresh_observer(&mut self) {
-        self.observer.on_refresh(ManagerView::new(&self.manager, &self.durability_gate));
+        let (observer, view) = self.observer_and_view();
+        observer.on_refresh(view);
     }
 
     pub(super) fn publish_status(&mut self) {
-        self.observer.publish_status(ManagerView::new(&self.manager, &self.durability_gate));
+        let (observer, view) = self.observer_and_view();
+        observer.publish_status(view);
+    }
+
+    fn observer_and_view(&mut self) -> (&mut dyn BatchObserver, ManagerView<'_>) {
+        let Self { observer, manager, report, clock, leader_attempts, .. } = self;
+        (&mut **observer, ManagerView { manager, totals: &report.totals, now: clock.now(), leader_attempts })
     }
 
     /// Returns true if no effect is waiting for the journal, and the manager is not waiting for the sinks to commit a
@@ -307,9 +336,13 @@ impl<'a> BatchCore<'a> {
                 ManagerEffect::Deliver(_)
                     | ManagerEffect::DeliverUnstarted(_)
                     | ManagerEffect::Report(_)
+                    | ManagerEffect::AttemptEnded(_)
                     | ManagerEffect::Finished(_)
             )
         });
+        for effect in &effects {
+            self.report.totals.on_effect(effect);
+        }
         effects
     }
 
@@ -329,22 +362,26 @@ impl<'a> BatchCore<'a> {
         let started_at = Instant::now();
         let mut refreshes = interval(REFRESH_INTERVAL);
         loop {
-            tokio::select! {
-                            event = self.sinks.next_event() => match event {
-                                SinkEvent::Committed { .. } | SinkEvent::Reopened(_) | SinkEvent::BacklogChanged | SinkEvent::Stalled(_) => {}
-                                SinkEvent::Exited(Ok(reports)) => {
-                                    self.report.sink_reports = Some(reports);
-            self.report.output_finish_time = started_at.elapsed();
-                                    return false;
-                                }
-                                SinkEvent::Exited(Err(error)) => {
-                                    self.stop_with_write_error(error);
-                                    return false;
-                                }
-                            },
-                            _ = refreshes.tick() => self.refresh_observer(),
-                            reason = shutdown.next() => return self.report.shutdown_reason.replace(reason).is_some() && reason != ShutdownReason::Hangup,
-                        }
+            let event = tokio::select! {
+                event = self.sinks.next_event() => event,
+                _ = refreshes.tick() => {
+                    self.refresh_observer();
+                    continue;
+                }
+                reason = shutdown.next() => {
+                    let is_second_signal = self.report.shutdown_reason.replace(reason).is_some();
+                    return is_second_signal && reason != ShutdownReason::Hangup;
+                }
+            };
+            let SinkEvent::Exited(result) = event else { continue };
+            match result {
+                Ok(reports) => {
+                    self.report.sink_reports = Some(reports);
+                    self.report.output_finish_time = started_at.elapsed();
+                }
+                Err(error) => self.stop_with_write_error(error),
+            }
+            return false;
         }
     }
 
@@ -355,7 +392,8 @@ impl<'a> BatchCore<'a> {
     }
 
     /// Returns the report of a run that has ended on this machine.
-    pub(super) fn into_report(self) -> RunReport {
+    pub(super) fn into_report(mut self) -> RunReport {
+        self.report.totals.final_job_counts = self.manager.job_counts();
         let durations =
             self.manager.job_durations().map(|(job, duration)| (job.to_owned(), duration.as_micros() as u64));
         RunReport { job_durations_us: durations.collect(), ..self.report }

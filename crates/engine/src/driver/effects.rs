@@ -142,13 +142,13 @@ impl BatchDriver<'_> {
                 /* may_be_absent */ false,
             ) {
                 Ok(reuse) => {
-                    self.core.journal.append(cache.accept(task, reuse), None);
+                    self.core.append_notes(cache.accept(task, reuse));
                     return true;
                 }
                 Err(reason) => self.explain_rerun(task, &reason),
             }
         }
-        self.core.journal.append([cache.decline(task, signature)], None);
+        self.core.append_notes([cache.decline(task, signature)]);
         false
     }
 
@@ -160,7 +160,7 @@ impl BatchDriver<'_> {
             self.explain_rerun(task, &reason);
             return false;
         }
-        self.core.journal.append(cache.accept(task, reuse), None);
+        self.core.append_notes(cache.accept(task, reuse));
         true
     }
 

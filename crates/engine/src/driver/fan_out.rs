@@ -54,7 +54,7 @@ impl BatchDriver<'_> {
             let chunks = RowChunk::split(job, &rows);
             let event = rows::install(job, rows, &*self.job_tasks[job.0 as usize], self.staging.versions())?;
             for chunk in chunks {
-                self.core.append_entry(JournalEntry::RowsRead(chunk));
+                self.core.append_entry(JournalEntry::RowsRead(chunk), None);
             }
             Ok(event)
         });

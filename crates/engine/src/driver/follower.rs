@@ -16,6 +16,7 @@ use titan_manager::journal::{
 use titan_manager::{Backpressure, FinishReason, ManagerEffect, ManagerEvent, ManagerRecord, ManagerReport};
 use titan_project::files::SharedVersionIndex;
 use titan_proto::id::{JobId, TaskId};
+use titan_store::progress::BatchProgress;
 use titan_store::shutdown::ShutdownReceiver;
 use tokio::sync::mpsc;
 use tokio::time::{MissedTickBehavior, interval};
@@ -36,6 +37,8 @@ pub enum DownloadEvent {
         cursor: DownloadCursor,
     },
     Notification(Notification),
+    /// The leader has published its progress.
+    Progress(Box<BatchProgress>),
     /// No host has the batch anymore.
     BatchLost,
     /// Writing to the spool failed.
@@ -113,6 +116,7 @@ impl<'a> JournalFollower<'a> {
                 event = download_events.recv(), if can_receive && !self.has_leader_finished && !self.core.manager.is_reopening() => match event {
                     Some(DownloadEvent::Entries { entries, cursor }) => self.replay(entries, cursor).await,
                     Some(DownloadEvent::Notification(notification)) => self.forward_notification(&notification),
+                    Some(DownloadEvent::Progress(progress)) => self.on_leader_progress(&progress),
                     Some(DownloadEvent::WriteFailed(error)) => self.core.stop_with_write_error(error),
                     Some(DownloadEvent::BatchLost) | None => self.core.report.disposition = BatchDisposition::Lost,
                 },
@@ -137,11 +141,10 @@ impl<'a> JournalFollower<'a> {
 
     fn is_finished(&self) -> bool {
         let report = &self.core.report;
-        (report.completion.is_some() && self.has_leader_finished)
-            || report.write_error.is_some()
-            // The tasks that were downloaded before the loss still get their output files.
-|| (report.disposition == BatchDisposition::Lost && self.core.is_idle())
-            || self.is_delivery_stuck()
+        let is_complete = report.completion.is_some() && self.has_leader_finished;
+        // The tasks that were downloaded before the loss still get their output files.
+        let is_lost = report.disposition == BatchDisposition::Lost && self.core.is_idle();
+        is_complete || is_lost || report.write_error.is_some() || self.is_delivery_stuck()
     }
 
     /// Returns true if a result could not be delivered, and no further result can be delivered either.
@@ -189,7 +192,7 @@ impl<'a> JournalFollower<'a> {
                     Notification::from_warning(event)
                         .iter()
                         .for_each(|warning| self.core.observer.on_notification(warning));
-                    self.core.journal.append([entry], None);
+                    self.core.append_notes([entry]);
                 }
                 JournalEntry::ManagerStarted { .. }
                 | JournalEntry::MoreJobs(_)
@@ -198,7 +201,7 @@ impl<'a> JournalFollower<'a> {
                 | JournalEntry::TaskSigned { .. }
                 | JournalEntry::ServiceUpdated { .. }
                 | JournalEntry::CancelRequested => {
-                    self.core.journal.append([entry], None);
+                    self.core.append_notes([entry]);
                 }
                 JournalEntry::RowsRead(chunk) => self.replay_rows(chunk),
                 JournalEntry::Output(ref note)
@@ -207,7 +210,7 @@ impl<'a> JournalFollower<'a> {
                             && matches!(note.kind, OutputNoteKind::Attributes(_))) =>
                 {
                     self.committed_outputs.lock().add_note(note);
-                    self.core.journal.append([entry], None);
+                    self.core.append_notes([entry]);
                 }
                 JournalEntry::FilesCommitted { task, files } if self.skipped_jobs.contains(&task.job) => {
                     self.add_absent_outputs(task, files);
@@ -219,7 +222,7 @@ impl<'a> JournalFollower<'a> {
         // Do not advance the cursor past the leader's exit. If this process dies before it records the outcome, the
         // next download must replay that entry.
         if !self.has_leader_finished {
-            self.core.journal.append([JournalEntry::Downloaded { results_position, entries_position }], None);
+            self.core.append_notes([JournalEntry::Downloaded { results_position, entries_position }]);
         }
     }
 
@@ -231,15 +234,15 @@ impl<'a> JournalFollower<'a> {
         {
             let note = OutputNote { task, path: file.path.clone(), kind: OutputNoteKind::Absent };
             versions.add_note(&note);
-            self.core.journal.append([JournalEntry::Output(note)], None);
+            self.core.append_notes([JournalEntry::Output(note)]);
         }
         versions.add_files(task, &files);
-        self.core.journal.append([JournalEntry::FilesCommitted { task, files }], None);
+        self.core.append_notes([JournalEntry::FilesCommitted { task, files }]);
     }
 
     fn replay_rows(&mut self, chunk: RowChunk) {
         let job = chunk.job;
-        self.core.append_entry(JournalEntry::RowsRead(chunk.clone()));
+        self.core.append_entry(JournalEntry::RowsRead(chunk.clone()), None);
         if let Some(rows) = self.rows.add(chunk) {
             let event = rows::install(job, rows.to_vec(), &*self.job_tasks[job.0 as usize], &self.committed_outputs);
             self.handle_event(event.expect("the leader has joined the same rows"));
@@ -256,6 +259,13 @@ impl<'a> JournalFollower<'a> {
             self.apply_ready_effects();
         }
         self.core.report.write_error.is_none() && !self.core.manager.is_reopening()
+    }
+
+    fn on_leader_progress(&mut self, progress: &BatchProgress) {
+        self.core.leader_attempts = progress.running_attempts(&self.core.host_names);
+        if let Some(reason) = &progress.blocked_reason {
+            self.core.observer.on_notification(&Notification::Blocked { reason: reason.to_string() });
+        }
     }
 
     fn forward_notification(&mut self, notification: &Notification) {

@@ -51,6 +51,7 @@ pub(crate) mod staging;
 pub(crate) mod supervisor;
 pub(crate) mod throttle;
 mod timeline;
+mod totals;
 pub(crate) mod upload_turns;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -91,6 +92,7 @@ use service_updates::ServiceVersions;
 use staging::TaskStaging;
 use supervisor::{HostSupervisor, SupervisorContext};
 use timeline::TimelineTracker;
+pub use totals::BatchTotals;
 
 /// Capacity of the host event channel. Connections stop reading while it is full.
 pub(crate) const HOST_EVENT_CAPACITY: usize = 1_024;

@@ -1,9 +1,12 @@
 //! The interface through which a front end follows a running batch.
 
-use titan_manager::Manager;
-use titan_manager::journal::DurabilityGate;
+use titan_manager::{Manager, StartedAttempt, TaskCounts, TaskLifecycle};
+use titan_proto::time::Timestamp;
+use titan_store::job_progress::JobList;
+use titan_store::naming::TaskNaming;
 
 use super::notification::Notification;
+use super::totals::BatchTotals;
 
 /// Receives the notifications and status updates of a running batch.
 pub trait BatchObserver {
@@ -25,16 +28,28 @@ pub trait BatchObserver {
 #[derive(Clone, Copy)]
 pub struct ManagerView<'a> {
     pub manager: &'a Manager,
-    durability_gate: &'a DurabilityGate,
+    pub totals: &'a BatchTotals,
+    pub(super) now: Timestamp,
+    /// The attempts that the leader last listed as running, if `manager` only follows it.
+    pub(super) leader_attempts: &'a [StartedAttempt],
 }
 
-impl<'a> ManagerView<'a> {
-    pub(super) fn new(manager: &'a Manager, durability_gate: &'a DurabilityGate) -> Self {
-        Self { manager, durability_gate }
+impl ManagerView<'_> {
+    /// Returns the running attempts, in no particular order.
+    pub fn running_attempts(self) -> impl Iterator<Item = StartedAttempt> {
+        self.manager.running_attempts(self.now).chain(self.unfinished_leader_attempts())
     }
 
-    /// Returns the notifications by which the observer is behind the manager, oldest first.
-    pub(crate) fn held_notifications(self) -> impl Iterator<Item = Notification> {
-        self.durability_gate.held_effects().flat_map(Notification::from_effect)
+    fn unfinished_leader_attempts(self) -> impl Iterator<Item = StartedAttempt> {
+        self.leader_attempts.iter().copied().filter(|attempt| self.manager.is_pending(attempt.task))
+    }
+
+    /// Returns the progress of each job.
+    pub fn jobs(self, naming: &TaskNaming) -> JobList {
+        let mut counts: Vec<TaskCounts> = self.manager.job_counts();
+        for attempt in self.unfinished_leader_attempts() {
+            counts[attempt.task.job.0 as usize].add(TaskLifecycle::Running);
+        }
+        JobList::new(naming, &counts, &self.totals.counters, &|job| self.manager.awaited_jobs(job))
     }
 }

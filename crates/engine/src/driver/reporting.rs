@@ -25,7 +25,7 @@ impl BatchDriver<'_> {
 
     pub(super) fn notify(&mut self, notification: &Notification) {
         tracing::debug!(?notification);
-        let events = self.timeline.on_notification(Instant::now(), notification);
+        let events = self.timeline.on_notification(notification);
         self.record_timeline_events(events);
         self.core.observer.on_notification(notification);
     }
@@ -46,6 +46,7 @@ impl BatchDriver<'_> {
             let manager = &self.core.manager;
             // A suggested command is of no use in a record of the past.
             let mut wait_reasons: Vec<String> = manager.wait_reasons().into_iter().map(|reason| reason.text).collect();
+            wait_reasons.extend(manager.dependency_wait_reasons());
             wait_reasons.extend(
                 manager.lease_wait().map(|_| "tasks are waiting for an unresponsive host's lease to expire".to_owned()),
             );
@@ -83,7 +84,7 @@ impl BatchDriver<'_> {
     pub(super) fn record_timeline_events(&mut self, events: Vec<TimelineEvent>) {
         if !events.is_empty() {
             let at_ms = now_ms();
-            self.core.journal.append(events.into_iter().map(|event| JournalEntry::Timeline { event, at_ms }), None);
+            self.core.append_notes(events.into_iter().map(|event| JournalEntry::Timeline { event, at_ms }));
         }
     }
 }

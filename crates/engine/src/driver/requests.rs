@@ -24,7 +24,7 @@ impl BatchDriver<'_> {
         let result = match request {
             BatchRequest::Cancel => {
                 tracing::info!("cancel requested");
-                self.core.append_entry(JournalEntry::CancelRequested);
+                self.core.append_entry(JournalEntry::CancelRequested, None);
                 self.cancel();
                 Ok(())
             }

@@ -11,6 +11,8 @@ use titan_project::report::OutputReport;
 use titan_spec::batch::JobDurations;
 use titan_store::shutdown::ShutdownReason;
 
+use super::totals::BatchTotals;
+
 /// The state of a batch after a run, independent of the outcomes of its tasks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum BatchDisposition {
@@ -60,6 +62,7 @@ pub struct RunReport {
     pub max_host_memory_bytes: Option<u64>,
     /// IDs of the Slurm jobs and Kubernetes pods whose cancellation was not confirmed.
     pub unreleased_allocations: Vec<String>,
+    pub totals: BatchTotals,
     pub job_durations_us: JobDurations,
     pub output_report: OutputReport,
     /// The output files that were committed (moved to their destinations) if the batch succeeded, or the error from
@@ -74,9 +77,10 @@ impl RunReport {
     }
 
     pub fn take_local_error(&mut self) -> Option<io::Error> {
-        self.write_error.take().or_else(|| {
-            self.output_files.is_err().then(|| std::mem::replace(&mut self.output_files, Ok(Vec::new())))?.err()
-        })
+        if self.write_error.is_some() || self.output_files.is_ok() {
+            return self.write_error.take();
+        }
+        std::mem::replace(&mut self.output_files, Ok(Vec::new())).err()
     }
 
     /// Returns true if the user or the embedding program has cancelled the batch, so that it cannot be resumed.
@@ -105,6 +109,7 @@ impl Default for RunReport {
             unmet_requirements: None,
             max_host_memory_bytes: None,
             unreleased_allocations: Vec::new(),
+            totals: BatchTotals::default(),
             job_durations_us: JobDurations::new(),
             output_report: OutputReport::default(),
             output_files: Ok(Vec::new()),

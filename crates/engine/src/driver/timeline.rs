@@ -1,5 +1,5 @@
 //! Produces the timeline events that reports need in addition to the manager's records: why tasks waited, when hosts
-//! were unavailable, which attempts were wasted, and each host's traffic. None of this affects scheduling.
+//! were unavailable, and each host's traffic. None of this affects scheduling.
 //!
 //! To *record* an event here means to return it to the driver, which journals it.
 
@@ -8,9 +8,8 @@ use std::mem::take;
 use std::time::Duration;
 
 use titan_config::text::truncate_chars;
-use titan_manager::journal::{HostTraffic, TimelineEvent, WasteReason};
+use titan_manager::journal::{HostTraffic, TimelineEvent};
 use titan_manager::{HostId, ManagerReport, TaskCounts};
-use titan_proto::id::{AttemptId, TaskId};
 use tokio::time::Instant;
 
 use super::notification::Notification;
@@ -20,8 +19,6 @@ const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum number of state changes (host outages, wait reasons and speculative attempts) that one process records.
 /// Later ones are dropped.
 const MAX_STATE_CHANGES: u32 = 10_000;
-/// Maximum number of wasted attempts that one process records. Later ones are dropped.
-const MAX_WASTED_ATTEMPTS: u32 = 20_000;
 const MAX_WAIT_REASON_CHARS: usize = 200;
 /// Traffic is recorded once the unrecorded amount reaches both `MIN_TRAFFIC_BYTES` and the recorded total divided by
 /// `TRAFFIC_GROWTH_DIVISOR`. This keeps the number of events low, while only a small part of the traffic goes
@@ -36,12 +33,8 @@ pub(super) struct TimelineTracker {
     wait_reason_patterns: Vec<String>,
     unavailable_hosts: BTreeSet<HostId>,
     slots: BTreeMap<HostId, u32>,
-    /// The ID and start time of each running attempt.
-    running_attempts: BTreeMap<(TaskId, HostId), (AttemptId, Instant)>,
     traffic: BTreeMap<HostId, TrafficCounter>,
-    is_stopping: bool,
     remaining_state_changes: u32,
-    remaining_wasted_attempts: u32,
 }
 
 /// The traffic to and from one host.
@@ -61,16 +54,13 @@ impl TimelineTracker {
             wait_reason_patterns: Vec::new(),
             unavailable_hosts: BTreeSet::new(),
             slots: BTreeMap::new(),
-            running_attempts: BTreeMap::new(),
             traffic: BTreeMap::new(),
-            is_stopping: false,
             remaining_state_changes: MAX_STATE_CHANGES,
-            remaining_wasted_attempts: MAX_WASTED_ATTEMPTS,
         }
     }
 
     /// Returns the timeline events for a notification.
-    pub(super) fn on_notification(&mut self, now: Instant, notification: &Notification) -> Vec<TimelineEvent> {
+    pub(super) fn on_notification(&mut self, notification: &Notification) -> Vec<TimelineEvent> {
         match notification {
             Notification::SessionLost { host, .. }
             | Notification::Disconnected { host, .. }
@@ -90,72 +80,11 @@ impl TimelineTracker {
             | Notification::Manager(
                 ManagerReport::QuarantineLifted { host, .. } | ManagerReport::HealthyAgain { host },
             ) => self.mark_available(*host),
-            Notification::Manager(report) => self.on_report(now, report),
-            Notification::TaskNotCompleted(outcome) => {
-                self.record_all_attempts_wasted(now, outcome.task, WasteReason::Stopped)
+            Notification::Manager(ManagerReport::SpeculationStarted { host, .. }) => {
+                self.record_state_change(TimelineEvent::SpeculativeAttempt(*host))
             }
             Notification::RowsWarning { text } => vec![TimelineEvent::RowsWarning { text: text.clone() }],
             Notification::FeedFailed { reason } => vec![TimelineEvent::FeedFailed { reason: reason.clone() }],
-            Notification::Stopping(_) | Notification::Cancelling => {
-                self.is_stopping = true;
-                Vec::new()
-            }
-            _ => Vec::new(),
-        }
-    }
-
-    fn on_report(&mut self, now: Instant, report: &ManagerReport) -> Vec<TimelineEvent> {
-        match report {
-            ManagerReport::Started { task, attempt, host } => {
-                self.running_attempts.insert((*task, *host), (*attempt, now));
-                Vec::new()
-            }
-            ManagerReport::Adopted { task, attempt, host, elapsed } => {
-                self.running_attempts.insert((*task, *host), (*attempt, now.checked_sub(*elapsed).unwrap_or(now)));
-                Vec::new()
-            }
-            ManagerReport::Completed { task, host, .. } => {
-                self.running_attempts.remove(&(*task, *host));
-                self.record_all_attempts_wasted(now, *task, WasteReason::Superseded)
-            }
-            // The last attempt of a failed task needs no event, because the task's outcome includes its duration.
-            ManagerReport::AttemptFailed { task, host, attempt_number, max_attempts, process: Some(_), .. }
-                if attempt_number >= max_attempts =>
-            {
-                self.running_attempts.remove(&(*task, *host));
-                Vec::new()
-            }
-            ManagerReport::AttemptFailed { task, host, process, .. } => {
-                let run_time = process.map(|process| Duration::from_micros(process.wall_us));
-                self.record_attempt_wasted(now, *task, *host, run_time, WasteReason::Failed)
-            }
-            ManagerReport::HostExcluded { task, host, .. }
-            | ManagerReport::SetupFailed { task, host, .. }
-            | ManagerReport::MemoryRaised { task, host, .. } => {
-                self.record_attempt_wasted(now, *task, *host, None, WasteReason::Failed)
-            }
-            ManagerReport::Requeued { task, host, .. } => {
-                self.record_attempt_wasted(now, *task, *host, None, WasteReason::Stopped)
-            }
-            ManagerReport::AttemptLost { task, host } => {
-                self.record_attempt_wasted(now, *task, *host, None, WasteReason::Lost)
-            }
-            ManagerReport::WorkerLost { host, .. } => {
-                let lost_tasks: Vec<TaskId> = self
-                    .running_attempts
-                    .keys()
-                    .filter(|(_, attempt_host)| attempt_host == host)
-                    .map(|(task, _)| *task)
-                    .collect();
-                let reason = if self.is_stopping { WasteReason::Stopped } else { WasteReason::Lost };
-                lost_tasks
-                    .into_iter()
-                    .flat_map(|task| self.record_attempt_wasted(now, task, *host, None, reason))
-                    .collect()
-            }
-            ManagerReport::SpeculationStarted { host, .. } => {
-                self.record_state_change(TimelineEvent::SpeculativeAttempt(*host))
-            }
             _ => Vec::new(),
         }
     }
@@ -185,12 +114,10 @@ impl TimelineTracker {
     /// Returns the events for changes since the last sample. `wait_reasons` are the manager's explanations of why tasks
     /// are waiting.
     pub(super) fn sample(&mut self, counts: &TaskCounts, mut wait_reasons: Vec<String>) -> Vec<TimelineEvent> {
-        let TaskCounts { total, scheduled, running, completed, failed, cancelled, is_growing } = *counts;
-        let pending_count = total.saturating_sub(scheduled + running + completed + failed + cancelled);
-        if is_growing && pending_count + scheduled == 0 {
+        if counts.is_growing && counts.waiting() == 0 {
             wait_reasons.push("hosts are waiting for more input values".to_owned());
         }
-        if running == 0 && scheduled > 0 {
+        if counts.running == 0 && counts.scheduled > 0 {
             wait_reasons.push("tasks are queued on their hosts, probably waiting for input files".to_owned());
         }
         if self.remaining_state_changes == 0 {
@@ -258,110 +185,18 @@ impl TimelineTracker {
         self.remaining_state_changes = self.remaining_state_changes.saturating_sub(1);
         if is_within_limit { vec![event] } else { Vec::new() }
     }
-
-    /// Records all running attempts of a task as wasted.
-    fn record_all_attempts_wasted(&mut self, now: Instant, task: TaskId, reason: WasteReason) -> Vec<TimelineEvent> {
-        let task_attempts = self.running_attempts.range((task, HostId(0))..=(task, HostId(u32::MAX)));
-        let hosts: Vec<HostId> = task_attempts.map(|((_, host), _)| *host).collect();
-        hosts.into_iter().flat_map(|host| self.record_attempt_wasted(now, task, host, None, reason)).collect()
-    }
-
-    /// Records an attempt as wasted. `run_time` is its duration as measured by its host, if known.
-    fn record_attempt_wasted(
-        &mut self,
-        now: Instant,
-        task: TaskId,
-        host: HostId,
-        run_time: Option<Duration>,
-        reason: WasteReason,
-    ) -> Vec<TimelineEvent> {
-        let Some((attempt, started_at)) = self.running_attempts.remove(&(task, host)) else { return Vec::new() };
-        if self.remaining_wasted_attempts == 0 {
-            return Vec::new();
-        }
-        self.remaining_wasted_attempts -= 1;
-        let run_time = run_time.unwrap_or_else(|| now.saturating_duration_since(started_at));
-        vec![TimelineEvent::AttemptWasted { task, attempt, host, ran_ms: run_time.as_millis() as u64, reason }]
-    }
 }
 
 #[cfg(test)]
 mod tests {
-    use titan_manager::{TaskLifecycle, TaskOutcome};
-    use titan_proto::id::{Epoch, JobId};
-
     use super::*;
 
     const HOST: HostId = HostId(0);
     const OTHER_HOST: HostId = HostId(1);
-    // Attempt `n` belongs to task `n / 10`.
-    const FIRST_ATTEMPT: u32 = 10;
-    const SECOND_ATTEMPT: u32 = 11;
-    const OTHER_TASK_ATTEMPT: u32 = 20;
 
-    fn task_id(index: u32) -> TaskId {
-        TaskId { job: JobId(0), index }
-    }
-
-    fn attempt_id(number: u32) -> AttemptId {
-        AttemptId { epoch: Epoch(1), number }
-    }
-
-    fn started(number: u32, host: HostId) -> Notification {
-        Notification::Manager(ManagerReport::Started { task: task_id(number / 10), attempt: attempt_id(number), host })
-    }
-
-    fn completed(number: u32, host: HostId) -> Notification {
-        let task = task_id(number / 10);
-        let attempt = attempt_id(number);
-        let run_time = Duration::ZERO;
-        Notification::Manager(ManagerReport::Completed { task, attempt, host, run_time, process: None })
-    }
-
-    /// Feeds notifications to a new tracker one second apart, and returns the resulting events.
     fn timeline_events(notifications: impl IntoIterator<Item = Notification>) -> Vec<TimelineEvent> {
-        let started_at = Instant::now();
-        let mut timeline = TimelineTracker::new(started_at);
-        let notifications = notifications.into_iter().zip(0..);
-        notifications
-            .flat_map(|(notification, second)| {
-                timeline.on_notification(started_at + Duration::from_secs(second), &notification)
-            })
-            .collect()
-    }
-
-    fn wasted(number: u32, host: HostId, ran_ms: u64, reason: WasteReason) -> TimelineEvent {
-        TimelineEvent::AttemptWasted { task: task_id(number / 10), attempt: attempt_id(number), host, ran_ms, reason }
-    }
-
-    #[test]
-    fn records_wasted_attempts_with_duration() {
-        let worker_lost = Notification::Manager(ManagerReport::WorkerLost { host: HOST, requeued_count: 1 });
-        let notifications = [
-            started(FIRST_ATTEMPT, HOST),
-            started(OTHER_TASK_ATTEMPT, OTHER_HOST),
-            worker_lost,
-            started(SECOND_ATTEMPT, OTHER_HOST),
-            completed(SECOND_ATTEMPT, OTHER_HOST),
-        ];
-        assert_eq!(timeline_events(notifications), [wasted(FIRST_ATTEMPT, HOST, 2_000, WasteReason::Lost)]);
-        let notifications =
-            [started(FIRST_ATTEMPT, HOST), started(SECOND_ATTEMPT, OTHER_HOST), completed(SECOND_ATTEMPT, OTHER_HOST)];
-        assert_eq!(timeline_events(notifications), [wasted(FIRST_ATTEMPT, HOST, 2_000, WasteReason::Superseded)]);
-        let outcome = TaskOutcome {
-            task: task_id(1),
-            state: TaskLifecycle::Cancelled,
-            attempt: None,
-            attempt_count: 1,
-            host: None,
-            has_result: false,
-            process: None,
-            reason: None,
-        };
-        assert_eq!(
-            timeline_events([started(FIRST_ATTEMPT, HOST), Notification::TaskNotCompleted(outcome)]),
-            [wasted(FIRST_ATTEMPT, HOST, 1_000, WasteReason::Stopped)]
-        );
+        let mut timeline = TimelineTracker::new(Instant::now());
+        notifications.into_iter().flat_map(|notification| timeline.on_notification(&notification)).collect()
     }
 
     #[test]
@@ -409,9 +244,7 @@ mod tests {
     #[test]
     fn recorded_outage_still_ends_after_change_limit() {
         let mut timeline = TimelineTracker::new(Instant::now());
-        let now = Instant::now();
         timeline.remaining_state_changes = 2;
-        timeline.remaining_wasted_attempts = 0;
         let disconnected = Notification::Disconnected { host: HOST, reason: String::new() };
         let quarantined = Notification::Manager(ManagerReport::Quarantined {
             host: OTHER_HOST,
@@ -419,26 +252,18 @@ mod tests {
             reason: "disk full".into(),
             duration: Duration::ZERO,
         });
-        assert_eq!(timeline.on_notification(now, &disconnected), [TimelineEvent::HostUnreachable(HOST)]);
+        assert_eq!(timeline.on_notification(&disconnected), [TimelineEvent::HostUnreachable(HOST)]);
         assert_eq!(
             timeline.sample(&TaskCounts::default(), vec!["a".to_owned()]),
             [TimelineEvent::WaitReasons(vec!["a".to_owned()])]
         );
-        assert_eq!(timeline.on_notification(now, &quarantined), []);
+        assert_eq!(timeline.on_notification(&quarantined), []);
         assert_eq!(
-            timeline.on_notification(now, &Notification::Reconnected { host: HOST }),
+            timeline.on_notification(&Notification::Reconnected { host: HOST }),
             [TimelineEvent::HostAvailable(HOST)]
         );
         assert_eq!(timeline.sample(&TaskCounts::default(), vec!["b".to_owned()]), [TimelineEvent::WaitReasons(vec![])]);
         assert_eq!(timeline.sample(&TaskCounts::default(), vec!["c".to_owned()]), []);
-        timeline.on_notification(now, &started(FIRST_ATTEMPT, HOST));
-        assert_eq!(
-            timeline.on_notification(
-                now,
-                &Notification::Manager(ManagerReport::WorkerLost { host: HOST, requeued_count: 1 })
-            ),
-            []
-        );
     }
 
     #[test]

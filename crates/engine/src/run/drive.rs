@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use titan_config::Error;
-use titan_manager::{HostId, Manager, ManagerConfig, ManagerEvent};
+use titan_manager::{HostId, ManagerConfig, ManagerEvent};
 use titan_project::commit::Committer;
 use titan_project::files::SharedVersionIndex;
 use titan_project::report::OutputReport;
@@ -112,8 +112,8 @@ impl<'a> PreparedBatch<'a> {
             let specs = self.job_specs(&committer.versions.lock().order);
             let rows = std::mem::take(&mut self.recovered.rows);
             let task_finished_at_ms = std::mem::take(&mut self.recovered.task_finished_at_ms);
-            let manager = Manager::resumed(config, self.recovered);
-            let batch_core = BatchCore::new(manager, &self.host_names, self.directory, sink_thread, observer);
+            let batch_core =
+                BatchCore::new(config, self.recovered, &self.host_names, self.directory, sink_thread, observer);
             let mut initial_events: Vec<ManagerEvent> =
                 (0..self.host_names.len() as u32).map(|id| ManagerEvent::HostStarting { host: HostId(id) }).collect();
             initial_events.push(ManagerEvent::Submit(specs));
@@ -164,8 +164,9 @@ impl<'a> PreparedBatch<'a> {
         let is_cancelled = self.recovered.is_cancel_requested;
         let added_host_requests = self.recovered.added_hosts.iter().map(|host| host.request).collect();
         let warnings = std::mem::take(&mut self.recovered.warnings);
-        let manager = Manager::resumed(config.clone(), std::mem::take(&mut self.recovered));
-        let batch_core = BatchCore::new(manager, &self.host_names, self.directory, sink_thread, observer);
+        let recovered = std::mem::take(&mut self.recovered);
+        let batch_core =
+            BatchCore::new(config.clone(), recovered, &self.host_names, self.directory, sink_thread, observer);
         let (host_event_sender, host_events) = mpsc::channel(HOST_EVENT_CAPACITY);
         let hosts = self.create_host_supervisors(
             batch_core.clock(),

@@ -9,6 +9,7 @@ use titan_blobs::archive;
 use titan_config::Error;
 use titan_config::text::{format_path_list, pluralize, printable};
 use titan_config::units::human_size;
+use titan_manager::journal::BatchCounters;
 use titan_project::files::SharedVersionIndex;
 use titan_project::report::{OutputConflict, OutputReport};
 use titan_proto::id::JobId;
@@ -138,8 +139,9 @@ impl FileSummary {
 
     /// Adds a note if any of the jobs that have reused tasks declares no files.
     #[must_use]
-    pub fn with_reused_jobs<'j>(self, batch: &Batch, jobs: impl Iterator<Item = &'j JobId>) -> Self {
-        let jobs = jobs.map(|job| &batch.jobs[job.0 as usize]).filter(|job| job.is_command() && !job.has_files());
+    pub fn with_reused_jobs(self, batch: &Batch, counters: &BatchCounters) -> Self {
+        let reused_jobs = batch.jobs.iter().zip(0..).filter(|(_, id)| counters.reused_count_of(JobId(*id)) > 0);
+        let jobs = reused_jobs.map(|(job, _)| job).filter(|job| job.is_command() && !job.has_files());
         let names: Vec<Vec<u8>> = jobs.map(|job| format!("'{}'", job.name).into_bytes()).collect();
         let note = format!(
             "Titan cannot see what the reused tasks of {} read, apart from the files that their commands name\n  \

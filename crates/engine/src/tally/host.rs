@@ -1,18 +1,17 @@
-//! The state and counters of one host.
+//! The state of one host.
 
 use titan_manager::journal::HostTraffic;
-use titan_store::host_status::{HostStatus, display_state_name};
+use titan_store::host_status::HostStatus;
 
 #[derive(Debug, Clone, Default)]
 #[expect(clippy::struct_excessive_bools, reason = "the flags are independent")]
 pub struct HostTally {
     pub name: String,
+    /// The state of the host's agent. See [`Self::status`] for what users see.
     pub state: HostStatus,
-    /// Number of tasks that the host has completed.
-    pub completed_count: u64,
     /// Number of slots, or 0 if it is unknown.
     pub slots: u32,
-    /// Number of tasks that are running on the host.
+    /// Number of tasks that were running on the host at the last refresh.
     pub running_count: u64,
     /// Bytes uploaded to install the agent.
     pub agent_binary_upload_bytes: u64,
@@ -26,10 +25,6 @@ pub struct HostTally {
     pub has_permanent_error: bool,
     /// True if the host's slots have less memory than any task needs.
     pub has_insufficient_memory: bool,
-    /// Number of attempts that failed on this host, through the fault of their task or of the host.
-    pub failed_attempt_count: u64,
-    /// Number of failures that were caused by the host, not by a task.
-    pub fault_count: u64,
     /// True if the host temporarily receives no tasks because of its faults.
     pub is_quarantined: bool,
     /// True if the user has drained the host.
@@ -39,20 +34,23 @@ pub struct HostTally {
 }
 
 impl HostTally {
-    /// Returns the name of the host's state in JSON and in stored files.
-    pub fn state_name(&self) -> &'static str {
+    /// Returns the agent's state, unless a decision of the user or the manager overrides it.
+    pub fn status(&self) -> HostStatus {
         match self.state {
-            _ if self.is_declared_dead => "down",
-            HostStatus::Healthy if self.is_drained && self.running_count > 0 => "draining",
-            HostStatus::Healthy if self.is_drained => "drained",
-            HostStatus::Healthy if self.is_quarantined => "quarantined",
-            state => state.name(),
+            _ if self.is_declared_dead => HostStatus::Down,
+            HostStatus::Healthy if self.is_drained && self.running_count > 0 => HostStatus::Draining,
+            HostStatus::Healthy if self.is_drained => HostStatus::Drained,
+            HostStatus::Healthy if self.is_quarantined => HostStatus::Quarantined,
+            state => state,
         }
     }
 
-    /// Returns the name of the host's state as shown to the user.
-    pub fn display_state_name(&self) -> &'static str {
-        display_state_name(self.state_name())
+    /// Returns why the host is unavailable, if it is.
+    pub fn problem(&self) -> Option<&str> {
+        if self.is_available() {
+            return None;
+        }
+        self.last_error.as_ref().map(|(reason, _)| reason.as_str())
     }
 
     /// Returns true if contact with the host was lost, so its agent may still be running.
@@ -73,7 +71,7 @@ mod tests {
     #[test]
     fn host_declared_dead_stays_down_after_reconnecting() {
         let drained = HostTally { state: HostStatus::Healthy, is_drained: true, ..HostTally::default() };
-        assert_eq!(drained.state_name(), "drained");
-        assert_eq!(HostTally { is_declared_dead: true, ..drained }.state_name(), "down");
+        assert_eq!(drained.status(), HostStatus::Drained);
+        assert_eq!(HostTally { is_declared_dead: true, ..drained }.status(), HostStatus::Down);
     }
 }

@@ -1,6 +1,7 @@
-//! Collects statistics about a running batch, for progress displays and the summary. Prints nothing.
+//! Follows the hosts and the timing of a running batch, for progress displays and the summary. Prints nothing. The
+//! counts are in [`BatchTotals`](crate::driver::BatchTotals).
 //!
-//! - `host`: the state and counters of one host.
+//! - `host`: the state of one host.
 //! - [`progress`]: the snapshot of a running batch that other processes read.
 //! - [`names`]: the ids and commands of tasks, for messages.
 //! - [`files`]: messages about conflicting outputs and retained files.
@@ -15,17 +16,13 @@ mod outdated;
 pub mod progress;
 mod transfers;
 
-use std::borrow::Cow;
-use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use titan_launch::LaunchErrorKind;
-use titan_manager::journal::{HostTraffic, RecoveredState};
-use titan_manager::{ControlState, HostId, ManagerReport, TaskCounts, TaskOutcome};
-use titan_proto::id::{AttemptId, TaskId};
+use titan_manager::journal::HostTraffic;
+use titan_manager::{HostId, ManagerReport, TaskCounts};
 use titan_proto::message::TransferReport;
 use titan_spec::batch::{Batch, BatchKind, Job};
-use titan_store::failures::FailureGroups;
 use titan_store::host_status::HostStatus;
 
 use crate::driver::ManagerView;
@@ -36,7 +33,7 @@ pub use transfers::TransferTally;
 /// The link counts as the bottleneck only if data has waited for it at least this long.
 const MIN_BOTTLENECK_TIME: Duration = Duration::from_secs(2);
 
-/// Statistics about a running batch, collected from its notifications.
+/// The hosts and the timing of one run of a batch, collected from its notifications.
 #[derive(Debug, Clone)]
 pub struct BatchTally {
     pub started_at: Instant,
@@ -46,24 +43,15 @@ pub struct BatchTally {
     pub last_task_finished_at: Option<Instant>,
     /// Total run time of the completed attempts.
     pub compute_time: Duration,
-    /// Total time from start to completion of those attempts, as observed by this process.
-    pub turnaround_time: Duration,
-    /// Number of attempts that failed or were lost while running, and were retried.
-    pub retry_count: u64,
-    /// Number of tasks that have completed.
+    /// Number of tasks that have completed during this run, from which its rate is estimated.
     pub completed_count: u64,
     /// Number of tasks that the values will produce, if they have been counted.
     expected_task_count: Option<u64>,
-    pub failure_groups: FailureGroups,
     pub transfers: TransferTally,
     /// The traffic of this process, if it downloads a detached batch. That of `hosts` is then the leader's.
     download_traffic: Option<HostTraffic>,
     /// True if the batch was asked to stop.
     pub is_stopping: bool,
-    /// The ID and start time of each running attempt.
-    pub running_attempts: BTreeMap<(TaskId, HostId), (AttemptId, Instant)>,
-    /// The attempts that were running when their agents were lost.
-    lost_attempts: BTreeSet<AttemptId>,
     /// For each job, how the user could have declared it idempotent, if at all.
     idempotence_options: Vec<Option<&'static str>>,
 }
@@ -91,52 +79,28 @@ impl BatchTally {
             first_task_started_at: None,
             last_task_finished_at: None,
             compute_time: Duration::ZERO,
-            turnaround_time: Duration::ZERO,
-            retry_count: 0,
             completed_count: 0,
             expected_task_count: None,
-            failure_groups: FailureGroups::default(),
             transfers: TransferTally::default(),
             download_traffic: None,
             is_stopping: false,
-            running_attempts: BTreeMap::new(),
-            lost_attempts: BTreeSet::new(),
             idempotence_options: Vec::new(),
         }
     }
 
-    /// Creates a tally that includes the events recorded by the batch's earlier managers.
-    pub fn from_recovered(batch: &Batch, host_names: &[String], recovered: &RecoveredState) -> Self {
+    /// Creates a tally for all hosts that a batch has ever had.
+    pub fn for_batch(batch: &Batch, host_names: &[String]) -> Self {
         let mut tally = Self::new(host_names.iter().cloned());
         for host in tally.hosts.iter_mut().filter(|host| batch.cluster.find_host(&host.name).is_none()) {
             host.state = HostStatus::Removed;
         }
         tally.idempotence_options = batch.jobs.iter().map(|job| idempotence_option(batch, job)).collect();
-        tally.restore(recovered);
-        tally
-    }
-
-    fn restore(&mut self, recovered: &RecoveredState) {
-        recovered.reported_failures().for_each(|outcome| self.add_failure(outcome));
-        self.retry_count = recovered.retry_count();
-        for (host, id) in self.hosts.iter_mut().zip((0..).map(HostId)) {
-            let counts = recovered.host_counts(id);
-            host.completed_count = counts.completed;
-            host.failed_attempt_count = counts.failed_attempts;
-            host.fault_count = counts.faults;
-        }
-    }
-
-    /// Returns the tally as of the manager's current state, so that the two agree however long a commit takes.
-    fn caught_up_with(&self, view: ManagerView<'_>) -> Cow<'_, Self> {
-        let mut tally = Cow::Borrowed(self);
-        view.held_notifications().for_each(|notification| tally.to_mut().on_notification(&notification));
         tally
     }
 
     /// Returns the hosts that still belong to the batch.
-    pub fn current_hosts(&self) -> impl Iterator<Item = &HostTally> {
-        self.hosts.iter().filter(|host| host.state != HostStatus::Removed)
+    pub fn current_hosts(&self) -> impl Iterator<Item = (HostId, &HostTally)> {
+        (0..).map(HostId).zip(&self.hosts).filter(|(_, host)| host.state != HostStatus::Removed)
     }
 
     /// Returns the manager's counts with the final total, if that is known before all values are read.
@@ -210,11 +174,7 @@ impl BatchTally {
                 }
             }
             Notification::Manager(report) => self.on_manager_report(report),
-            Notification::TaskNotCompleted(outcome) => {
-                self.add_failure(outcome);
-                self.remove_running_attempts(outcome.task, None);
-                self.last_task_finished_at = Some(Instant::now());
-            }
+            Notification::TaskNotCompleted(_) => self.last_task_finished_at = Some(Instant::now()),
             Notification::Stopping(_) | Notification::Cancelling => self.is_stopping = true,
             Notification::TasksCounted { task_count } => self.expected_task_count = Some(*task_count),
             Notification::BytesTransferred { host, traffic } => self.host_mut(*host).traffic += *traffic,
@@ -242,30 +202,18 @@ impl BatchTally {
 
     fn on_manager_report(&mut self, report: &ManagerReport) {
         match report {
-            ManagerReport::Started { task, host, attempt } => self.on_started(*task, *host, *attempt, Duration::ZERO),
-            ManagerReport::Adopted { task, host, attempt, elapsed } => {
-                self.on_started(*task, *host, *attempt, *elapsed);
+            ManagerReport::Started { .. } | ManagerReport::Adopted { .. } => {
+                self.first_task_started_at.get_or_insert_with(Instant::now);
             }
-            ManagerReport::Completed { task, attempt, host, run_time, process } => {
-                // The attempt was counted as retried when its agent was lost, but the next agent has delivered its
-                // result.
-                self.retry_count -= u64::from(self.lost_attempts.remove(attempt));
-                self.on_completed(*task, *host, *run_time);
-                // A result that is reused from an earlier batch does not count as work of the host.
-                let has_run_on_host = process.is_some() || !run_time.is_zero();
-                self.host_mut(*host).completed_count += u64::from(has_run_on_host);
-            }
-            ManagerReport::AttemptFailed { task, host, attempt_number, max_attempts, .. } => {
-                self.retry_count += u64::from(attempt_number < max_attempts);
-                self.on_attempt_failed(*task, *host);
-            }
-            ManagerReport::MemoryRaised { task, host, .. } => {
-                self.retry_count += 1;
-                self.on_attempt_failed(*task, *host);
+            // A reused task would distort the rate.
+            ManagerReport::Completed { .. } if report.reused_task().is_some() => {}
+            ManagerReport::Completed { run_time, .. } => {
+                self.completed_count += 1;
+                self.last_task_finished_at = Some(Instant::now());
+                self.compute_time += *run_time;
             }
             ManagerReport::Unhealthy { host, .. } => self.host_mut(*host).state = HostStatus::Unhealthy,
             ManagerReport::HealthyAgain { host } => self.host_mut(*host).state = HostStatus::Healthy,
-            ManagerReport::WorkerLost { host, .. } => self.on_worker_lost(*host),
             ManagerReport::InsufficientMemory { host, slot_bytes, required_bytes } => {
                 let format_size = titan_config::units::human_size;
                 let reason = format!(
@@ -276,94 +224,30 @@ impl BatchTally {
                 self.host_mut(*host).last_error = Some((reason, None));
                 self.host_mut(*host).has_insufficient_memory = true;
             }
-            ManagerReport::HostExcluded { task, host, .. } => self.on_attempt_failed(*task, *host),
-            ManagerReport::Requeued { task, host, .. } => {
-                self.remove_running_attempts(*task, Some(*host));
-            }
-            ManagerReport::AttemptLost { task, host } => {
-                self.retry_count += 1;
-                self.remove_running_attempts(*task, Some(*host));
-            }
-            ManagerReport::HostFault { host } => self.host_mut(*host).fault_count += 1,
             ManagerReport::Quarantined { host, consecutive_faults, reason, .. } => {
                 self.host_mut(*host).is_quarantined = true;
                 self.host_mut(*host).last_error =
                     Some((format!("{consecutive_faults} consecutive host failures (last: {reason})"), None));
             }
             ManagerReport::QuarantineLifted { host, .. } => self.host_mut(*host).is_quarantined = false,
-            ManagerReport::SetupFailed { task, host, reason } => {
-                self.on_attempt_failed(*task, *host);
+            ManagerReport::SetupFailed { host, reason, .. } => {
                 self.host_mut(*host).last_error = Some((reason.clone(), None));
             }
-            ManagerReport::Reopened { tasks } => self.retry_count += self.failure_groups.remove(tasks),
-            ManagerReport::NoHostsUp { .. }
-            | ManagerReport::Control(_)
-            | ManagerReport::ReplicaReady { .. }
-            | ManagerReport::ReplicaUnready { .. }
-            | ManagerReport::LateOutcome { .. }
-            | ManagerReport::HostAvoided { .. }
-            | ManagerReport::RunsAgain { .. }
-            | ManagerReport::TasksHeld { .. }
-            | ManagerReport::SpeculationStarted { .. }
-            | ManagerReport::SlotsReduced { .. } => {}
+            _ => {}
         }
     }
 
-    fn on_started(&mut self, task: TaskId, host: HostId, attempt: AttemptId, elapsed: Duration) {
-        let now = Instant::now();
-        self.first_task_started_at.get_or_insert(now);
-        if self.running_attempts.insert((task, host), (attempt, now.checked_sub(elapsed).unwrap_or(now))).is_none() {
-            self.host_mut(host).running_count += 1;
-        }
-    }
-
-    fn on_attempt_failed(&mut self, task: TaskId, host: HostId) {
-        self.host_mut(host).failed_attempt_count += 1;
-        self.remove_running_attempts(task, Some(host));
-    }
-
-    fn on_completed(&mut self, task: TaskId, host: HostId, compute_time: Duration) {
-        let now = Instant::now();
-        self.completed_count += 1;
-        self.last_task_finished_at = Some(now);
-        self.compute_time += compute_time;
-        self.turnaround_time +=
-            self.running_attempts.get(&(task, host)).map_or(compute_time, |(_, started_at)| now - *started_at);
-        self.remove_running_attempts(task, None);
-    }
-
-    fn on_worker_lost(&mut self, host: HostId) {
-        self.retry_count += self.host_mut(host).running_count;
-        self.host_mut(host).running_count = 0;
-        let lost_attempts = self.running_attempts.extract_if(.., |(_, running_host), _| *running_host == host);
-        self.lost_attempts.extend(lost_attempts.map(|(_, (attempt, _))| attempt));
-    }
-
-    /// Records that a task has stopped running on the host in `host_filter`, or on all hosts if that is `None`.
-    fn remove_running_attempts(&mut self, task: TaskId, host_filter: Option<HostId>) {
-        let (first_host, last_host) = match host_filter {
-            Some(host) => (host, host),
-            None => (HostId(0), HostId(u32::MAX)),
-        };
-        for ((_, host), _) in self.running_attempts.extract_if((task, first_host)..=(task, last_host), |_, _| true) {
-            self.hosts[host.0 as usize].running_count -= 1;
-        }
-    }
-
-    /// Counts a task that is FAILED or CANCELLED.
-    pub(crate) fn add_failure(&mut self, outcome: &TaskOutcome) {
-        // A task without a reason was cancelled with the whole batch, and is not reported individually.
-        if let Some(reason) = &outcome.reason {
-            self.failure_groups.add(outcome.task, outcome.state, reason, outcome.host);
-        }
-    }
-
-    /// Applies the user's changes to hosts, including those made under earlier managers.
-    pub fn apply_controls(&mut self, controls: &ControlState) {
+    /// Copies the running tasks of the hosts from the manager, and the changes that the user has made to them.
+    pub fn refresh(&mut self, view: ManagerView<'_>) {
+        let controls = view.manager.controls();
         for (host, id) in self.hosts.iter_mut().zip((0..).map(HostId)) {
             host.is_drained = controls.drained_hosts.contains(&id);
             host.is_declared_dead = controls.dead_hosts.contains(&id);
             host.slots = controls.slot_overrides.get(&id).copied().unwrap_or(host.slots);
+            host.running_count = 0;
+        }
+        for attempt in view.running_attempts() {
+            self.host_mut(attempt.host).running_count += 1;
         }
     }
 
@@ -386,7 +270,9 @@ impl BatchTally {
     /// Returns the bytes that this process has sent to and received from all hosts, after compression.
     pub fn total_traffic(&self) -> HostTraffic {
         let mut total = HostTraffic::default();
-        self.hosts.iter().for_each(|host| total += host.traffic);
+        for host in &self.hosts {
+            total += host.traffic;
+        }
         self.download_traffic.unwrap_or(total)
     }
 
@@ -403,11 +289,17 @@ impl BatchTally {
     }
 
     /// Breaks the batch's wall time down into phases. `encoding_time` is a part of the time after the last task.
-    pub fn wall_time_breakdown(&self, ended_at: Instant, encoding_time: Duration) -> WallTimeBreakdown {
+    /// `attempt_overhead` is the time that the completed attempts took beyond their run time.
+    pub fn wall_time_breakdown(
+        &self,
+        ended_at: Instant,
+        encoding_time: Duration,
+        attempt_overhead: Duration,
+    ) -> WallTimeBreakdown {
         let first_start = self.first_task_started_at.unwrap_or(ended_at);
         let last_finish = self.last_task_finished_at.unwrap_or(first_start).max(first_start);
         let work_time = last_finish - first_start;
-        let compute_fraction = match self.turnaround_time.as_secs_f64() {
+        let compute_fraction = match (self.compute_time + attempt_overhead).as_secs_f64() {
             0.0 => 1.0,
             turnaround_secs => (self.compute_time.as_secs_f64() / turnaround_secs).clamp(0.0, 1.0),
         };
@@ -470,9 +362,11 @@ mod tests {
         tally.last_task_finished_at = Some(start + 10 * one_second);
         tally.hosts[0].slots = 2;
         tally.compute_time = 18 * one_second;
-        tally.turnaround_time = 40 * one_second;
-        let WallTimeBreakdown { compute, transfer, .. } =
-            tally.wall_time_breakdown(start + 10 * one_second, Duration::ZERO);
+        let WallTimeBreakdown { compute, transfer, .. } = tally.wall_time_breakdown(
+            start + 10 * one_second,
+            Duration::ZERO,
+            /* attempt_overhead */ 22 * one_second,
+        );
         assert_eq!((compute, transfer), (9 * one_second, one_second));
     }
 }

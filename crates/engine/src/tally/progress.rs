@@ -6,12 +6,13 @@ use std::time::{Duration, Instant};
 use titan_config::templates::shell::quote_for_message;
 use titan_config::text::pluralize;
 use titan_config::units::human_duration;
-use titan_manager::{ControlState, Explanation, HostId, LeaseWait, Manager, ReplicaView, TaskLifecycle};
-use titan_store::host_status::HostStatus;
+use titan_manager::{
+    ControlState, Explanation, HostId, LeaseWait, Manager, ReplicaView, StartedAttempt, TaskLifecycle,
+};
 use titan_store::naming::TaskNaming;
 use titan_store::progress::{
-    BatchProgress, FailureSummary, MAX_LISTED_RUNNING_TASKS, ServiceReplicaProgress, TaskProgress, WorkerProgress,
-    running_batch_label,
+    BatchProgress, FailureSummary, MAX_LISTED_RUNNING_TASKS, ReplicaState, ServiceReplicaProgress, TaskProgress,
+    WorkerProgress, running_batch_label,
 };
 
 use super::BatchTally;
@@ -32,11 +33,11 @@ fn replica_progress(tally: &BatchTally, manager: &Manager, naming: &TaskNaming) 
         service: naming.job_name(view.task.job).to_owned(),
         replica: view.task.index + 1,
         state: match (&view.endpoint, view.state) {
-            (Some(_), _) => "ready".to_owned(),
-            (None, TaskLifecycle::Running) => "starting".to_owned(),
-            (None, TaskLifecycle::Pending | TaskLifecycle::Scheduled) => "waiting".to_owned(),
-            (None, TaskLifecycle::Completed | TaskLifecycle::Cancelled) => "ended".to_owned(),
-            (None, TaskLifecycle::Failed) => "FAILED".to_owned(),
+            (Some(_), _) => ReplicaState::Ready,
+            (None, TaskLifecycle::Running) => ReplicaState::Starting,
+            (None, TaskLifecycle::Pending | TaskLifecycle::Scheduled) => ReplicaState::Waiting,
+            (None, TaskLifecycle::Completed | TaskLifecycle::Cancelled) => ReplicaState::Stopped,
+            (None, TaskLifecycle::Failed) => ReplicaState::Failed,
         },
         host: view.host.map(|host| tally.host_name(host).to_owned()),
         address: view.endpoint.map(|endpoint| endpoint.to_string()),
@@ -105,34 +106,39 @@ pub fn describe_idle_hosts(tally: &BatchTally, manager: &Manager) -> Vec<Explana
     hosts_by_reason.iter().filter_map(describe_hosts).collect()
 }
 
+fn worker_progress(tally: &BatchTally, view: ManagerView<'_>, naming: &TaskNaming) -> Vec<WorkerProgress> {
+    let mut attempts: Vec<StartedAttempt> = view.running_attempts().collect();
+    attempts.sort_unstable_by_key(|attempt| attempt.task);
+    let mut running_by_host: BTreeMap<HostId, Vec<TaskProgress>> = BTreeMap::new();
+    for StartedAttempt { task, attempt, host, elapsed } in attempts.into_iter().take(MAX_LISTED_RUNNING_TASKS) {
+        running_by_host.entry(host).or_default().push(TaskProgress::new(naming, task, attempt, elapsed));
+    }
+    let workers = tally.current_hosts().map(|(id, host)| WorkerProgress {
+        host: host.name.clone(),
+        state: host.status(),
+        completed: view.totals.counters.host(id).completed,
+        faults: view.totals.counters.host(id).faults,
+        traffic: host.traffic,
+        reason: host.problem().map(str::to_owned),
+        running: running_by_host.remove(&id).unwrap_or_default(),
+    });
+    workers.collect()
+}
+
 /// Returns a snapshot of the batch's current progress. The commands that it suggests have a placeholder for the batch:
 /// see [`BatchProgress::with_completed_commands`].
 pub fn batch_progress(tally: &BatchTally, view: ManagerView<'_>, naming: &TaskNaming) -> BatchProgress {
-    let tally = &*tally.caught_up_with(view);
-    let manager = view.manager;
+    let ManagerView { manager, totals, .. } = view;
     let counts = manager.counts();
-    let mut running_by_host: BTreeMap<HostId, Vec<TaskProgress>> = BTreeMap::new();
-    for (&(task, host), (attempt, started_at)) in tally.running_attempts.iter().take(MAX_LISTED_RUNNING_TASKS) {
-        running_by_host.entry(host).or_default().push(TaskProgress::new(naming, task, *attempt, started_at.elapsed()));
-    }
-    let hosts = tally.hosts.iter().zip(0..).filter(|(host, _)| host.state != HostStatus::Removed);
-    let workers = hosts.map(|(host, host_index)| WorkerProgress {
-        host: host.name.clone(),
-        state: host.state_name().to_owned(),
-        completed: host.completed_count,
-        faults: host.fault_count,
-        traffic: host.traffic,
-        reason: host.last_error.as_ref().filter(|_| !host.is_available()).map(|(reason, _)| reason.clone()),
-        running: running_by_host.remove(&HostId(host_index)).unwrap_or_default(),
-    });
-    let workers = workers.collect();
     let expected = tally.expected_counts(counts);
-    let waiting_task_count = expected.total - counts.completed - counts.failed - counts.cancelled - counts.running;
     let lease_wait = manager.lease_wait().map(|wait| describe_lease_wait(tally, &wait));
     let gpu_wait = describe_gpu_wait(tally, manager);
-    let blocked_reason = lease_wait
-        .clone()
-        .or_else(|| gpu_wait.clone().or_else(|| manager.blocked_reason()).filter(|_| counts.running == 0));
+    let mut blocked_reason = lease_wait.clone();
+    if blocked_reason.is_none() && counts.running == 0 {
+        blocked_reason = gpu_wait.clone().or_else(|| manager.blocked_reason());
+    }
+    let is_predictable = !expected.is_growing && blocked_reason.is_none() && !manager.controls().is_paused;
+    let remaining_time = if is_predictable { tally.estimate_remaining_time(expected.waiting()) } else { None };
     BatchProgress {
         total: counts.total,
         is_growing: counts.is_growing,
@@ -142,13 +148,13 @@ pub fn batch_progress(tally: &BatchTally, view: ManagerView<'_>, naming: &TaskNa
         completed: counts.completed,
         failed: counts.failed,
         cancelled: counts.cancelled,
-        retries: tally.retry_count,
+        retries: totals.counters.retry_count(),
+        reused: totals.counters.reused_count(),
+        jobs: view.jobs(naming),
+        dependency_wait_reasons: manager.dependency_wait_reasons(),
         elapsed_seconds: (Instant::now() - tally.started_at).as_secs_f64(),
-        eta_seconds: tally
-            .estimate_remaining_time(waiting_task_count)
-            .filter(|_| !expected.is_growing && blocked_reason.is_none() && !manager.controls().is_paused)
-            .map(|estimate| eta_range_seconds(estimate, tally.completed_count)),
-        workers,
+        eta_seconds: remaining_time.map(|estimate| eta_range_seconds(estimate, tally.completed_count)),
+        workers: worker_progress(tally, view, naming),
         upload: tally.transfers.upload(Instant::now()),
         download: tally.transfers.download(Instant::now()),
         services: replica_progress(tally, manager, naming),
@@ -161,7 +167,7 @@ pub fn batch_progress(tally: &BatchTally, view: ManagerView<'_>, naming: &TaskNa
             .collect(),
         blocked_reason,
         group: None,
-        failures: FailureSummary::list(&tally.failure_groups, &|task| running_batch_label(naming, task)),
+        failures: FailureSummary::list(&totals.failure_groups, &|task| running_batch_label(naming, task)),
         end_marker: None,
     }
 }

@@ -64,14 +64,9 @@ impl DurabilityGate {
         Some(effect)
     }
 
-    /// Returns the queued effects, oldest first.
-    pub fn held_effects(&self) -> impl Iterator<Item = &ManagerEffect> {
-        self.queue.iter().map(|(_, effect)| effect)
-    }
-
     /// Returns the attempts of a job whose start messages are queued.
     pub fn held_starts(&self, job: JobId) -> impl Iterator<Item = AttemptId> {
-        self.held_effects().filter_map(move |effect| match effect {
+        self.queue.iter().filter_map(move |(_, effect)| match effect {
             ManagerEffect::Send { message: ToAgent::Start { attempt, task, .. }, .. } if task.job == job => {
                 Some(*attempt)
             }
@@ -87,7 +82,8 @@ impl DurabilityGate {
     fn bypasses_gate(&self, effect: &ManagerEffect) -> bool {
         match effect {
             // `AcceptResult` stores a result, which must happen before the record of its acceptance becomes durable.
-            ManagerEffect::AcceptResult { .. } | ManagerEffect::Record(_) | ManagerEffect::CloseSession { .. } => true,
+            ManagerEffect::AcceptResult { .. } | ManagerEffect::CloseSession { .. } => true,
+            ManagerEffect::Record(_) | ManagerEffect::AttemptEnded(_) => true,
             ManagerEffect::Send { message: ToAgent::Start { .. }, .. } => !self.holds_starts,
             // If one of these overtook the start message, the agent would ignore it and then run the attempt.
             ManagerEffect::Send { message: ToAgent::Cancel { attempt } | ToAgent::Recall { attempt }, .. } => {

@@ -11,7 +11,7 @@ use super::outputs::{CommittedContent, CommittedFile, OutputCaveat, OutputNote, 
 use super::rows::RowChunk;
 use super::signature::{NamedFilesCheck, ResultOrigin, StoredSignature, TaskFingerprint, TaskIdentity};
 use crate::control::RequestId;
-use crate::effect::{BatchCompletion, FinishReason, ManagerRecord};
+use crate::effect::{BatchCompletion, FinishReason, ManagerRecord, WasteReason};
 use crate::event::HostId;
 use crate::saved_state::SavedState;
 
@@ -199,19 +199,6 @@ pub enum TimelineEvent {
     CheckpointRestored { task: TaskId, attempt: AttemptId },
     /// Some of the rows that were read from the outputs of a job were probably not meant as tasks.
     RowsWarning { text: String },
-}
-
-/// Why an attempt did not complete its task.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum WasteReason {
-    /// The attempt failed.
-    Failed,
-    /// The attempt was lost with its agent.
-    Lost,
-    /// The task or the batch was stopped.
-    Stopped,
-    /// Another attempt of the task finished first.
-    Superseded,
 }
 
 /// The number of bytes transferred between Titan and a host.

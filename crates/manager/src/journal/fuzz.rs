@@ -66,7 +66,9 @@ fn arbitrary_entries_replay_without_panic() {
             let should_retry_failed = true;
             state.prepare_resume(should_retry_failed);
             state.counts();
-            state.required_results().into_iter().for_each(|result| state.reopen(result.task));
+            for result in state.required_results() {
+                state.apply(JournalEntry::Reopened { task: result.task }, /* is_synced */ true);
+            }
             assert!(state.required_results().is_empty());
         });
     });

@@ -8,10 +8,12 @@
 //! - [`entry`]: the entry types.
 //! - [`outputs`]: the files that tasks have written.
 //! - [`recovered`]: the state of a batch, rebuilt from its entries.
+//! - [`BatchCounters`]: the retries, reused tasks and work of each host.
 //! - [`rows`]: the rows of jobs that fan out at run time.
 //! - [`signature`]: what a later batch needs to reuse a task's result.
 //! - [`durability_gate`]: delays the manager's effects until the preceding entries are durable.
 
+mod counters;
 pub mod durability_gate;
 pub mod entry;
 pub mod outputs;
@@ -25,8 +27,9 @@ use std::sync::Arc;
 use titan_proto::codec::{self, CodecError};
 use titan_wal::{WalFormat, WalFrame, WalWriter};
 
+pub use counters::{BatchCounters, HostCounts};
 pub use durability_gate::DurabilityGate;
-pub use entry::{AddedHost, BootId, HostTraffic, JobDisplayInfo, JournalEntry, TimelineEvent, WasteReason};
+pub use entry::{AddedHost, BootId, HostTraffic, JobDisplayInfo, JournalEntry, TimelineEvent};
 pub use outputs::{CommittedContent, CommittedFile, FileAttributes, OutputCaveat, OutputNote, OutputNoteKind};
 pub use recovered::RecoveredState;
 pub use rows::{JournaledRows, RowChunk};

@@ -19,7 +19,8 @@ use titan_proto::id::{AttemptId, Epoch, JobId, TaskId};
 use titan_proto::message::ResultSummary;
 use titan_proto::time::Timestamp;
 
-use super::entry::{AddedHost, BootId, JobDisplayInfo, JournalEntry, TimelineEvent, WasteReason};
+use super::counters::BatchCounters;
+use super::entry::{AddedHost, BootId, JobDisplayInfo, JournalEntry, TimelineEvent};
 use super::outputs::{CommittedFile, OutputNote};
 use super::rows::JournaledRows;
 use crate::control::{ControlCommand, ControlState, ParameterValues};
@@ -97,11 +98,8 @@ pub struct RecoveredState {
     pub reused_tasks: BTreeMap<TaskId, u64>,
     /// The rows of the jobs that have fanned out.
     pub rows: JournaledRows,
-    host_counts: BTreeMap<HostId, HostCounts>,
-    /// Number of attempts that failed through their task's fault or were lost while running.
-    wasted_attempt_count: u64,
-    /// The attempts that were lost while running. One whose outcome is recovered later was not wasted.
-    lost_attempts: BTreeSet<AttemptId>,
+    /// The retries, the reused tasks and the work of each host.
+    pub counters: BatchCounters,
     /// Why the previous manager finished, or `None` if it crashed or handed the running batch over to another manager.
     pub(crate) previous_finish_reason: Option<FinishReason>,
     pub(crate) schedule: RecoveredSchedule,
@@ -118,17 +116,6 @@ pub struct RecoveredState {
     values: BTreeMap<TaskId, ParameterValues>,
     job_inputs: BTreeMap<JobId, JobInputs>,
     committed_files: BTreeMap<TaskId, Vec<CommittedFile>>,
-}
-
-/// Statistics of one host, across all managers.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct HostCounts {
-    /// Number of completed tasks.
-    pub completed: u64,
-    /// Number of attempts that failed, through the fault of their task or of the host.
-    pub failed_attempts: u64,
-    /// Number of failures that were attributed to the host.
-    pub faults: u64,
 }
 
 /// How a manager exited.
@@ -175,6 +162,7 @@ impl RecoveredState {
 
     /// Applies the next entry. `is_synced` is true if the entry is known to have been synced.
     pub fn apply(&mut self, entry: JournalEntry, is_synced: bool) {
+        self.counters.apply(&entry);
         match entry {
             JournalEntry::ManagerStarted { epoch, boot, host_names, jobs, plan_hash, should_retry_failed, at_ms } => {
                 let is_first_manager = self.epoch == Epoch::default();
@@ -239,10 +227,6 @@ impl RecoveredState {
             JournalEntry::CancelRequested => self.is_cancel_requested = true,
             JournalEntry::ServiceFilesChanged { job, digest } => drop(self.service_digests.insert(job, digest)),
             JournalEntry::Timeline { event: TimelineEvent::FilesRetained { .. }, .. } => self.has_retained_files = true,
-            JournalEntry::Timeline {
-                event: TimelineEvent::AttemptWasted { attempt, reason: WasteReason::Lost, .. },
-                ..
-            } => self.wasted_attempt_count += u64::from(self.lost_attempts.insert(attempt)),
             JournalEntry::Timeline { event: TimelineEvent::RunsAgain { .. }, .. } => self.has_repeated_tasks = true,
             JournalEntry::Timeline { event, .. } => drop(self.warnings.insert(&event)),
             JournalEntry::Output(note) => self.output_notes.entry(note.task).or_default().push(note),
@@ -302,8 +286,6 @@ impl RecoveredState {
     fn apply_record(&mut self, record: ManagerRecord, is_synced: bool) {
         if let Some(attempt) = record.finished_attempt() {
             self.assigned_attempts.remove(&attempt);
-            let has_outcome = !matches!(record, ManagerRecord::AttemptDropped { .. });
-            self.wasted_attempt_count -= u64::from(has_outcome && self.lost_attempts.remove(&attempt));
         }
         match record {
             ManagerRecord::JobGrown { job, .. } if self.rows.get(job).is_some() => {}
@@ -323,8 +305,7 @@ impl RecoveredState {
             ManagerRecord::Saved(SavedState::AttemptUncounted { task }) => {
                 self.task_mut(task).is_latest_attempt_counted = false;
             }
-            ManagerRecord::Saved(_) => {}
-            ManagerRecord::HostFault { host } => self.host_counts.entry(host).or_default().faults += 1,
+            ManagerRecord::Saved(_) | ManagerRecord::HostFault { .. } => {}
             ManagerRecord::Control { request, control } => {
                 self.controls.apply(request, &control);
                 match control {
@@ -347,24 +328,17 @@ impl RecoveredState {
                 task.state = RecoveredTaskState::Committing(Box::new(result));
                 task.is_synced = is_synced;
             }
-            ManagerRecord::AttemptFailed { task, attempt, host, is_task_fault, .. } => {
-                self.host_counts.entry(host).or_default().failed_attempts += 1;
-                self.wasted_attempt_count += u64::from(is_task_fault);
+            ManagerRecord::AttemptFailed { task, attempt, is_task_fault, .. } => {
                 self.accounted_attempts.insert(attempt);
                 let task = self.task_mut(task);
                 task.failures += u32::from(is_task_fault);
                 task.attempt_count += u32::from(is_task_fault);
             }
-            ManagerRecord::MemoryRaised { task, attempt, host, .. } => {
-                self.host_counts.entry(host).or_default().failed_attempts += 1;
-                self.wasted_attempt_count += 1;
+            ManagerRecord::MemoryRaised { task, attempt, .. } => {
                 self.accounted_attempts.insert(attempt);
                 self.task_mut(task).attempt_count += 1;
             }
             ManagerRecord::TaskFinished { outcome, summary } => {
-                if let (TaskLifecycle::Completed, Some(host)) = (outcome.state, outcome.host) {
-                    self.host_counts.entry(host).or_default().completed += 1;
-                }
                 if outcome.state != TaskLifecycle::Cancelled {
                     self.superseded_failures.remove(&outcome.task);
                 }
@@ -420,7 +394,7 @@ impl RecoveredState {
     }
 
     /// Marks a task as unfinished, so that it runs again.
-    pub fn reopen(&mut self, task: TaskId) {
+    fn reopen(&mut self, task: TaskId) {
         self.task_mut(task).state = RecoveredTaskState::Unfinished;
         self.withdraw_files(task);
         self.reused_tasks.remove(&task);

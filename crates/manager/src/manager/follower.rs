@@ -23,7 +23,7 @@ impl Manager {
     /// Applies one of the leader's records. Outcomes of tasks that are no longer pending are ignored.
     pub(super) fn on_replicated(&mut self, record: ManagerRecord) {
         let (task, state, attempt_count) = match &record {
-            ManagerRecord::ResultAccepted(result) if self.is_known_and_pending(result.task) => (
+            ManagerRecord::ResultAccepted(result) if self.is_pending(result.task) => (
                 result.task,
                 RecoveredTaskState::Committing(Box::new(*result)),
                 self.jobs[result.task].attempt_count + 1,
@@ -37,9 +37,7 @@ impl Manager {
             ManagerRecord::ValuesAppended { request, first_task, values } => {
                 return self.append_values(*request, *first_task, values.clone());
             }
-            ManagerRecord::AttemptFailed { task, host, reason, is_task_fault, .. }
-                if self.is_known_and_pending(*task) =>
-            {
+            ManagerRecord::AttemptFailed { task, host, reason, is_task_fault, .. } if self.is_pending(*task) => {
                 let report = if *is_task_fault {
                     self.record_replicated_failure(*task, *host, reason.to_string())
                 } else {
@@ -47,7 +45,7 @@ impl Manager {
                 };
                 return self.effects.extend([ManagerEffect::Record(record), ManagerEffect::Report(report)]);
             }
-            ManagerRecord::MemoryRaised { task, host, reason, raise, .. } if self.is_known_and_pending(*task) => {
+            ManagerRecord::MemoryRaised { task, host, reason, raise, .. } if self.is_pending(*task) => {
                 let report = ManagerReport::MemoryRaised {
                     task: *task,
                     host: *host,
@@ -56,7 +54,7 @@ impl Manager {
                 };
                 return self.effects.extend([ManagerEffect::Record(record), ManagerEffect::Report(report)]);
             }
-            ManagerRecord::Saved(SavedState::Retries { task, state }) if self.is_known_and_pending(*task) => {
+            ManagerRecord::Saved(SavedState::Retries { task, state }) if self.is_pending(*task) => {
                 self.jobs[*task].attempt_count = state.finished_attempts;
                 self.jobs[*task].failures = state.failures;
                 return self.effects.push(ManagerEffect::Record(record));
@@ -65,7 +63,7 @@ impl Manager {
             ManagerRecord::Saved(SavedState::DependentReopened { .. }) => return,
             _ => return self.effects.push(ManagerEffect::Record(record)),
         };
-        if !self.is_known_and_pending(task) {
+        if !self.is_pending(task) {
             return;
         }
         self.cancel_requeue(task);
@@ -128,7 +126,8 @@ impl Manager {
         ManagerReport::AttemptFailed { task, host, reason, attempt_number, max_attempts, retry_after, process: None }
     }
 
-    fn is_known_and_pending(&self, task: TaskId) -> bool {
+    /// Returns true if a task exists and is PENDING.
+    pub fn is_pending(&self, task: TaskId) -> bool {
         self.jobs.contains(task) && self.jobs.is_pending(task)
     }
 }

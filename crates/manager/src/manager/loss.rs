@@ -13,7 +13,7 @@ use titan_proto::id::{AttemptId, TaskId};
 
 use super::Manager;
 use super::services::OUTPUTS_LOST_REASON;
-use crate::effect::{ManagerEffect, ManagerReport};
+use crate::effect::{EndCause, ManagerEffect, ManagerReport, WasteReason};
 use crate::event::{HostId, WorkerId};
 use crate::saved_state::AttemptInfo;
 use crate::state::fencing::AwaitedAgent;
@@ -170,7 +170,9 @@ impl Manager {
     /// Returns false if the loss fails or suspends the task, or if the attempt was already cancelled and the task was
     /// not waiting for it to stop.
     fn on_attempt_lost(&mut self, attempt: AttemptId, host: HostId, loss: WorkerLoss) -> bool {
-        let AssignedAttempt { task, phase, has_exited, .. } = self.release_attempt(attempt);
+        let assignment @ AssignedAttempt { task, phase, has_exited, .. } = self.release_attempt(attempt);
+        let reason = if self.is_stopping_running_tasks() { WasteReason::Stopped } else { WasteReason::Lost };
+        self.report_end(attempt, &assignment, host, None, EndCause::Wasted(reason));
         if !phase.is_live() {
             self.discard_unrecoverable_attempt(attempt, loss);
             return self.fencing.remove_stopping_attempt(task, attempt);
@@ -292,7 +294,6 @@ impl Manager {
         self.jobs.remove_attempt(task, attempt);
         if has_run {
             self.record_unknown_effects(task);
-            self.effects.push(ManagerEffect::Report(ManagerReport::AttemptLost { task, host }));
         }
         self.count_loss(task, host, has_run);
         if let Some(reason) = self.fatal_loss_reason(task) {

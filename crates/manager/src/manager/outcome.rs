@@ -11,8 +11,11 @@ use titan_proto::id::{AttemptId, TaskId};
 use titan_proto::message::{AttemptOutcome, FailureCause, ResultSummary, ToAgent, ToManager};
 
 use super::Manager;
-use crate::effect::{AcceptedResult, ManagerEffect, ManagerRecord, ManagerReport, TaskOutcome, UnstartedTasks};
-use crate::event::WorkerId;
+use crate::effect::{
+    AcceptedResult, AttemptEnd, EndCause, ManagerEffect, ManagerRecord, ManagerReport, TaskOutcome, UnstartedTasks,
+    WasteReason,
+};
+use crate::event::{HostId, WorkerId};
 use crate::saved_state::{AttemptInfo, SavedState};
 use crate::state::jobs::TaskState;
 use crate::worker::{AssignedAttempt, AttemptPhase, WorkerLoad};
@@ -139,127 +142,171 @@ impl Manager {
         process: Option<ProcessExit>,
     ) {
         let host = self.workers[&worker].host;
-        let assignment = self.workers.attempt_on(worker, attempt);
-        let was_being_replaced =
-            assignment.is_some_and(|assignment| self.services.is_being_replaced(assignment.task.job, attempt));
-        if assignment.is_some() {
-            self.release_attempt(attempt);
-        }
-        if let Some(AssignedAttempt { task, phase, started_at, has_exited, slot_free_at, .. }) =
-            assignment.filter(|assignment| assignment.phase.is_live())
-        {
-            if attempt.epoch < self.config.epoch {
-                self.recovery.mark_accounted_for(attempt);
+        let attempt_info = |task| AttemptInfo { task, attempt, host, process };
+        match self.workers.attempt_on(worker, attempt) {
+            Some(assignment) if assignment.phase.is_live() => {
+                let run_time_us = match &outcome {
+                    AttemptOutcome::Completed(summary) => Some(summary.run_time_us),
+                    _ => process.map(|process| process.wall_us),
+                };
+                let cause = self.on_live_attempt_finished(attempt_info(assignment.task), outcome);
+                self.report_end(attempt, &assignment, host, run_time_us.map(Duration::from_micros), cause);
             }
-            if let (AttemptOutcome::Completed(summary), Some(started_at)) = (&outcome, started_at) {
-                self.jobs.record_duration(task.job, self.now.since(started_at));
-                // The result of an adopted attempt may have waited for a manager.
-                if attempt.epoch == self.config.epoch {
-                    self.locality.record_result(summary, started_at, self.now);
-                    self.workers.record_slot_use(worker, slot_free_at, summary, self.now);
-                }
-            }
-            let has_run = phase == AttemptPhase::Running || has_exited;
-            if outcome == AttemptOutcome::Cancelled && !has_run {
-                self.uncount_attempt(task, attempt);
-            }
-            // Stopping a replica is always deliberate: its service is no longer needed, or it is being replaced. The
-            // cancellation of a replica is therefore never unexpected.
-            let is_cancellation_expected =
-                self.is_stopping() || phase == AttemptPhase::Stopping || self.services.contains(task.job);
-            let attempt_info = AttemptInfo { task, attempt, host, process };
-            if matches!(outcome, AttemptOutcome::Failed { cause: FailureCause::Preempted, .. }) && !has_exited {
-                // Any further task on this worker would also be preempted.
-                self.workers.expire_allocation(worker, self.now);
-            }
-            if was_being_replaced && !self.services.is_retired(task.job) {
-                // The replica was asked to stop, so its exit status does not indicate a failure of the service.
-                self.discard_and_reschedule(attempt_info);
-            } else if outcome == AttemptOutcome::Cancelled && self.workers[&worker].is_exiting && !self.is_stopping() {
-                self.on_attempt_drained(attempt_info, has_run);
-            } else {
-                if outcome == AttemptOutcome::Cancelled && has_exited {
-                    self.record_unknown_effects(task);
-                }
-                self.on_live_outcome(attempt_info, outcome, is_cancellation_expected);
-            }
-        } else {
-            if let Some(AssignedAttempt { task, started_at: None, .. }) = assignment
-                && outcome == AttemptOutcome::Cancelled
-            {
-                self.uncount_attempt(task, attempt);
-            }
-            // If another worker holds this attempt, the stored result belongs to that worker and must not be discarded.
-            if !self.workers.attempts().contains_key(&attempt) {
-                self.effects.push(ManagerEffect::DiscardResult { attempt });
-            }
-            self.effects.push(ManagerEffect::Report(ManagerReport::LateOutcome { attempt, host }));
-            if let Some(AssignedAttempt { task, .. }) = assignment {
-                // The outcome of a CANCELLED task does not show that its host has stopped the attempt.
-                if self.jobs.state(task) == TaskState::Cancelled {
-                    self.record_attempt_dropped(attempt);
-                }
-                self.reschedule_if_waiting_for(task, attempt);
-            } else if self.recovery.record_unknown_attempt_stopped(host, attempt) {
-                self.mark_host_clean(host);
-            }
+            assignment => self.on_late_outcome(host, attempt, assignment, &outcome),
         }
         self.effects.push(ManagerEffect::Send { worker, message: ToAgent::Acknowledge { attempt } });
     }
 
+    fn on_live_attempt_finished(&mut self, attempt_info: AttemptInfo, outcome: AttemptOutcome) -> EndCause {
+        let AttemptInfo { task, attempt, .. } = attempt_info;
+        let was_being_replaced = self.services.is_being_replaced(task.job, attempt);
+        let AssignedAttempt { worker, phase, started_at, has_exited, slot_free_at, .. } = self.release_attempt(attempt);
+        if attempt.epoch < self.config.epoch {
+            self.recovery.mark_accounted_for(attempt);
+        }
+        if let (AttemptOutcome::Completed(summary), Some(started_at)) = (&outcome, started_at) {
+            self.jobs.record_duration(task.job, self.now.since(started_at));
+            // The result of an adopted attempt may have waited for a manager.
+            if attempt.epoch == self.config.epoch {
+                self.locality.record_result(summary, started_at, self.now);
+                self.workers.record_slot_use(worker, slot_free_at, summary, self.now);
+            }
+        }
+        let has_run = phase == AttemptPhase::Running || has_exited;
+        let was_cancelled = outcome == AttemptOutcome::Cancelled;
+        if was_cancelled && !has_run {
+            self.uncount_attempt(task, attempt);
+        }
+        if matches!(outcome, AttemptOutcome::Failed { cause: FailureCause::Preempted, .. }) && !has_exited {
+            // Any further task on this worker would also be preempted.
+            self.workers.expire_allocation(worker, self.now);
+        }
+        if was_being_replaced && !self.services.is_retired(task.job) {
+            // The replica was asked to stop, so its exit status does not indicate a failure of the service.
+            return self.discard_and_reschedule(attempt_info);
+        }
+        if was_cancelled && self.workers[&worker].is_exiting && !self.is_stopping() {
+            self.on_attempt_drained(attempt_info, has_run);
+            return EndCause::Wasted(WasteReason::Lost);
+        }
+        if was_cancelled && has_exited {
+            self.record_unknown_effects(task);
+        }
+        // Stopping a replica is always deliberate: its service is no longer needed, or it is being replaced. The
+        // cancellation of a replica is therefore never unexpected.
+        let is_cancellation_expected =
+            self.is_stopping() || phase == AttemptPhase::Stopping || self.services.contains(task.job);
+        self.on_live_outcome(attempt_info, outcome, is_cancellation_expected)
+    }
+
+    /// Ignores the outcome of an attempt that was cancelled, or that the worker does not hold (no `assignment`).
+    fn on_late_outcome(
+        &mut self,
+        host: HostId,
+        attempt: AttemptId,
+        assignment: Option<AssignedAttempt>,
+        outcome: &AttemptOutcome,
+    ) {
+        if let Some(AssignedAttempt { task, started_at, .. }) = assignment {
+            self.release_attempt(attempt);
+            if started_at.is_none() && *outcome == AttemptOutcome::Cancelled {
+                self.uncount_attempt(task, attempt);
+            }
+        }
+        // If another worker holds this attempt, the stored result belongs to that worker and must not be discarded.
+        if !self.workers.attempts().contains_key(&attempt) {
+            self.effects.push(ManagerEffect::DiscardResult { attempt });
+        }
+        self.effects.push(ManagerEffect::Report(ManagerReport::LateOutcome { attempt, host }));
+        if let Some(AssignedAttempt { task, .. }) = assignment {
+            // The outcome of a CANCELLED task does not show that its host has stopped the attempt.
+            if self.jobs.state(task) == TaskState::Cancelled {
+                self.record_attempt_dropped(attempt);
+            }
+            self.reschedule_if_waiting_for(task, attempt);
+        } else if self.recovery.record_unknown_attempt_stopped(host, attempt) {
+            self.mark_host_clean(host);
+        }
+    }
+
     /// Applies the outcome of a live attempt. A cancellation counts as a failure unless `is_cancellation_expected` is
     /// set.
-    fn on_live_outcome(&mut self, attempt_info: AttemptInfo, outcome: AttemptOutcome, is_cancellation_expected: bool) {
+    fn on_live_outcome(
+        &mut self,
+        attempt_info: AttemptInfo,
+        outcome: AttemptOutcome,
+        is_cancellation_expected: bool,
+    ) -> EndCause {
         let is_needed_replica =
             self.services.contains(attempt_info.task.job) && !self.services.is_retired(attempt_info.task.job);
-        match outcome {
+        let (cause, reason, has_result) = match outcome {
             // A replica must keep running while its service is needed, so it restarts even after a clean exit.
-            AttemptOutcome::Completed(_) if is_needed_replica => self.discard_and_reschedule(attempt_info),
-            AttemptOutcome::Completed(summary) => self.on_attempt_succeeded(attempt_info, summary),
-            AttemptOutcome::Failed { reason, cause: cause @ FailureCause::InputsChanged, result } => {
-                // A limited number of input changes do not use up a retry.
-                let is_within_limit = self.retries.record_input_change(attempt_info.task);
-                if is_within_limit {
-                    self.discard_and_reschedule(attempt_info);
-                } else {
-                    self.on_attempt_failed(attempt_info, cause, &reason, result.is_some());
-                }
+            AttemptOutcome::Completed(_) if is_needed_replica => return self.discard_and_reschedule(attempt_info),
+            AttemptOutcome::Completed(summary) => {
+                self.on_attempt_succeeded(attempt_info, summary);
+                return EndCause::Succeeded;
             }
-            AttemptOutcome::Failed { cause: cause @ (FailureCause::GpuBusy | FailureCause::Preempted), .. } => {
-                let AttemptInfo { task, attempt, host, .. } = attempt_info;
+            AttemptOutcome::Cancelled if is_cancellation_expected => return self.discard_and_reschedule(attempt_info),
+            AttemptOutcome::Cancelled => {
+                (FailureCause::Task, "the agent cancelled the task unexpectedly".to_owned(), false)
+            }
+            AttemptOutcome::Failed { reason, cause, result } => (cause, reason, result.is_some()),
+        };
+        let AttemptInfo { task, attempt, host, .. } = attempt_info;
+        let is_excused = match cause {
+            // A limited number of input changes do not use up a retry.
+            FailureCause::InputsChanged => self.retries.record_input_change(task),
+            FailureCause::GpuBusy | FailureCause::Preempted => {
                 let is_preempted = cause == FailureCause::Preempted;
                 if !is_preempted {
                     // The GPU was busy, so the attempt never started.
                     self.uncount_attempt(task, attempt);
                 }
                 self.effects.push(ManagerEffect::Report(ManagerReport::Requeued { task, host, is_preempted }));
-                self.discard_and_reschedule(attempt_info);
+                true
             }
-            AttemptOutcome::Failed { cause: FailureCause::CacheEvicted, .. } => {
-                self.discard_and_reschedule(attempt_info);
+            FailureCause::CacheEvicted => true,
+            FailureCause::Task | FailureCause::HostDegraded | FailureCause::HostUnsuitable | FailureCause::Setup => {
+                false
             }
-            AttemptOutcome::Failed { reason, cause, result } => {
-                self.on_attempt_failed(attempt_info, cause, &reason, result.is_some());
-            }
-            AttemptOutcome::Cancelled if is_cancellation_expected => self.discard_and_reschedule(attempt_info),
-            AttemptOutcome::Cancelled => {
-                self.on_attempt_failed(
-                    attempt_info,
-                    FailureCause::Task,
-                    "the agent cancelled the task unexpectedly",
-                    false,
-                );
-            }
+        };
+        if is_excused {
+            return self.discard_and_reschedule(attempt_info);
+        }
+        self.on_attempt_failed(attempt_info, cause, &reason, has_result);
+        EndCause::Wasted(WasteReason::Failed)
+    }
+
+    /// Reports the end of an attempt, if it was running in `assignment`.
+    pub(super) fn report_end(
+        &mut self,
+        attempt: AttemptId,
+        assignment: &AssignedAttempt,
+        host: HostId,
+        run_time: Option<Duration>,
+        cause: EndCause,
+    ) {
+        if let Some(started) = assignment.as_running(attempt, host, self.now) {
+            self.effects.push(ManagerEffect::AttemptEnded(AttemptEnd { started, run_time, cause }));
+        }
+    }
+
+    /// Reports the end of an attempt that is about to be cancelled.
+    pub(super) fn report_cancellation(&mut self, attempt: AttemptId, reason: WasteReason) {
+        if let Some(host) = self.workers.worker_of(attempt).map(|worker| worker.host) {
+            let assignment = *self.workers.attempt(attempt);
+            self.report_end(attempt, &assignment, host, None, EndCause::Wasted(reason));
         }
     }
 
     /// Discards an attempt whose outcome counts as neither a success nor a failure, and reschedules its task.
-    fn discard_and_reschedule(&mut self, AttemptInfo { task, attempt, .. }: AttemptInfo) {
+    fn discard_and_reschedule(&mut self, AttemptInfo { task, attempt, .. }: AttemptInfo) -> EndCause {
         self.effects.push(ManagerEffect::DiscardResult { attempt });
         self.record_attempt_dropped(attempt);
         self.jobs.remove_attempt(task, attempt);
         self.reschedule(task);
         self.save_retry_state(task);
+        EndCause::Wasted(WasteReason::Stopped)
     }
 
     fn on_attempt_succeeded(&mut self, attempt_info: AttemptInfo, summary: ResultSummary) {
@@ -370,7 +417,10 @@ impl Manager {
         self.cancel_requeue(task);
         self.locality.remove(task);
         self.clear_task_holds(task);
+        let has_succeeded = matches!(self.jobs.state(task), TaskState::Committing | TaskState::Completed);
+        let reason = if has_succeeded { WasteReason::Superseded } else { WasteReason::Stopped };
         for attempt in previous_state.live_attempts().filter(|&attempt| Some(attempt) != accepted_attempt) {
+            self.report_cancellation(attempt, reason);
             if self.should_keep_result_on_host(attempt) {
                 self.workers.set_phase(attempt, AttemptPhase::Cancelling);
             } else {

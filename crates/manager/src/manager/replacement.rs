@@ -7,6 +7,7 @@
 use titan_proto::id::{AttemptId, TaskId};
 
 use super::Manager;
+use crate::effect::WasteReason;
 use crate::event::WorkerId;
 use crate::worker::AttemptPhase;
 
@@ -70,6 +71,7 @@ impl Manager {
         self.jobs.remove_attempt(assignment.task, attempt);
         // The next manager must wait for the host of the remaining attempt, not for this attempt's host.
         self.record_attempt_dropped(attempt);
+        self.report_cancellation(attempt, WasteReason::Superseded);
         self.workers.cancel(attempt, &mut self.effects);
         self.remove_replica_attempt(assignment.task, attempt);
     }

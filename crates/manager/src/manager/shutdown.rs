@@ -117,9 +117,8 @@ impl Manager {
     /// previous manager's attempts that hosts have yet to report, and results that are being committed.
     pub(super) fn may_be_about_to_halt(&self) -> bool {
         let Some(halt) = self.config.halt else { return false };
-        // The job table counts only the tasks that are being committed as `running`.
-        let TaskCounts { completed, failed, running: committing, .. } =
-            self.shutdown.without_inherited_failures(self.jobs.counts());
+        let TaskCounts { completed, failed, .. } = self.shutdown.without_inherited_failures(self.jobs.counts());
+        let committing = self.jobs.commits().len() as u64;
         self.recovery.is_adopting() || is_halt_triggered(halt.condition, completed + committing, failed)
     }
 

@@ -11,7 +11,8 @@ use titan_proto::time::Timestamp;
 use super::Manager;
 use super::unschedulable::format_request;
 use crate::backpressure::Backpressure;
-use crate::event::{HostId, ResourceRequest};
+use crate::effect::{AcceptedResult, StartedAttempt};
+use crate::event::{HostId, JobDependency, ResourceRequest};
 use crate::explanation::Explanation;
 use crate::scheduler::Eligibility;
 use crate::state::jobs::{DependencyGate, TaskState};
@@ -150,27 +151,53 @@ impl Manager {
     /// Counts the tasks in each state.
     pub fn counts(&self) -> TaskCounts {
         let mut counts = self.jobs.counts();
-        for (&id, attempt) in self.workers.attempts() {
-            let TaskState::Live(live_attempts) = self.jobs.state(attempt.task) else { continue };
-            // A task can have two live attempts, but must be counted only once.
-            if live_attempts.first == id {
-                match self.lifecycle(attempt.task) {
-                    TaskLifecycle::Running => counts.running += 1,
-                    _ => counts.scheduled += 1,
-                }
-            }
+        for task in self.active_tasks() {
+            counts.add(self.lifecycle(task));
         }
         counts
     }
 
-    /// Returns the reasons why tasks are waiting, such as dependencies, resources or hosts, each as a clause for
-    /// display.
+    /// Like [`Self::counts`], for each job.
+    pub fn job_counts(&self) -> Vec<TaskCounts> {
+        let mut counts: Vec<TaskCounts> = self.jobs.ids().map(|job| self.jobs[job].counts()).collect();
+        for task in self.active_tasks() {
+            counts[task.job.0 as usize].add(self.lifecycle(task));
+        }
+        counts
+    }
+
+    /// Returns the tasks that are SCHEDULED or RUNNING.
+    fn active_tasks(&self) -> impl Iterator<Item = TaskId> {
+        // A task can have two live attempts, but must be listed only once.
+        let first_attempts =
+            self.workers.attempts().iter().filter(|(attempt, assignment)| {
+                self.jobs.state(assignment.task).live_attempts().next() == Some(**attempt)
+            });
+        first_attempts.map(|(_, assignment)| assignment.task).chain(self.jobs.commits().keys().copied())
+    }
+
+    /// Returns the attempts that are running as of `now`, or whose output files are being committed.
+    pub fn running_attempts(&self, now: Timestamp) -> impl Iterator<Item = StartedAttempt> {
+        let running = self.workers.attempts().iter().filter_map(move |(attempt, assignment)| {
+            assignment.as_running(*attempt, self.workers[&assignment.worker].host, now)
+        });
+        let committing = self.jobs.commits().values().filter(|result| !result.is_reused());
+        running.chain(committing.map(|&AcceptedResult { task, attempt, host, summary, .. }| StartedAttempt {
+            task,
+            attempt,
+            host,
+            elapsed: Duration::from_micros(summary.run_time_us),
+        }))
+    }
+
+    /// Returns the reasons why tasks are waiting, such as resources or hosts, each as a clause for display.
     ///
-    /// Waiting for a lease is reported by [`Manager::lease_wait`] instead.
+    /// Waiting for a lease is reported by [`Manager::lease_wait`] instead, and waiting for another job by
+    /// [`Manager::dependency_wait_reasons`].
     pub fn wait_reasons(&self) -> Vec<Explanation> {
         let mut reasons = Vec::new();
         reasons.extend(self.admission.backpressure().reason().filter(|_| !self.queue.is_empty()).map(str::to_owned));
-        reasons.extend(self.dependency_wait_reasons());
+        reasons.extend(self.service_outage_reasons());
         self.add_resource_wait_reasons(&mut reasons);
         reasons.extend(self.describe_stopped_updates().take(MAX_LISTED_ITEMS));
         self.add_retry_wait_reasons(&mut reasons);
@@ -209,51 +236,72 @@ impl Manager {
         blocked_hosts.take(MAX_LISTED_ITEMS).collect()
     }
 
-    fn dependency_wait_reasons(&self) -> Vec<String> {
+    /// Returns the unfinished jobs for which a job's PENDING tasks wait, and whether they wait only for the
+    /// corresponding tasks. Lists one job more than a message names.
+    fn dependency_wait(&self, id: JobId) -> (Vec<JobId>, bool) {
+        let job = &self.jobs[id];
+        let awaited = |dependencies: &[JobDependency], is_per_task: bool| -> Vec<JobId> {
+            let upstream_jobs = dependencies
+                .iter()
+                .filter(|dependency| dependency.is_per_task == is_per_task)
+                .map(|dependency| dependency.job);
+            let is_awaited = |upstream: &JobId| !self.jobs[*upstream].is_finished() && !self.services.is_up(*upstream);
+            upstream_jobs.filter(is_awaited).take(MAX_LISTED_ITEMS + 1).collect()
+        };
+        if job.pending_count == 0 {
+            return (Vec::new(), false);
+        }
+        if job.gate == DependencyGate::Waiting {
+            // Skip the leading dependencies, which are known to be satisfied.
+            let entire_jobs = awaited(&job.spec.dependencies[job.satisfied_prefix_len..], /* is_per_task */ false);
+            if !entire_jobs.is_empty() {
+                return (entire_jobs, false);
+            }
+        }
+        (awaited(&job.spec.dependencies, /* is_per_task */ true), true)
+    }
+
+    /// Returns the first few unfinished jobs for which a job's PENDING tasks wait.
+    pub fn awaited_jobs(&self, job: JobId) -> Vec<JobId> {
+        let mut jobs = self.dependency_wait(job).0;
+        // A job can depend on another one in several ways.
+        jobs.sort_unstable();
+        jobs.dedup();
+        jobs
+    }
+
+    /// Describes [`Self::awaited_jobs`] for the first jobs that wait.
+    pub fn dependency_wait_reasons(&self) -> Vec<String> {
         let mut reasons = Vec::new();
-        for (id, job) in self.jobs.possibly_unfinished().take(MAX_SCANNED_JOBS).filter(|(_, job)| !job.is_finished()) {
+        for (id, job) in self.jobs.possibly_unfinished().take(MAX_SCANNED_JOBS) {
+            let (awaited_jobs, is_per_task) = self.dependency_wait(id);
+            if awaited_jobs.is_empty() {
+                continue;
+            }
             if reasons.len() == MAX_WAIT_REASONS {
                 reasons.push("more jobs are waiting for dependencies".to_owned());
                 break;
             }
-            let upstream_names = |is_per_task: bool| -> Vec<&str> {
-                // Among the dependencies on entire jobs, skip the leading ones that are known to be satisfied.
-                let first_index = if is_per_task { 0 } else { job.satisfied_prefix_len };
-                let dependencies = job.spec.dependencies[first_index..].iter();
-                let unfinished_dependencies = dependencies.filter(|dependency| {
-                    dependency.is_per_task == is_per_task && !self.jobs[dependency.job].is_finished()
-                });
-                let mut names: Vec<&str> = unfinished_dependencies
-                    .map(|dependency| self.jobs[dependency.job].spec.name.as_str())
-                    .take(MAX_LISTED_ITEMS + 1)
-                    .collect();
-                if names.len() > MAX_LISTED_ITEMS {
-                    names[MAX_LISTED_ITEMS] = "others";
-                }
-                names
-            };
-            let entire_job_upstream_names = upstream_names(/* is_per_task */ false);
-            let per_task_upstream_names = upstream_names(/* is_per_task */ true);
-            let down_service = self.services_of(id).find(|service| !self.is_service_reachable(*service));
-            // A service outage blocks a job only if the job has queued tasks.
-            let has_queued_tasks = || self.queue.heads().any(|task| task.job == id);
-            if let Some(down_service) = down_service.filter(|_| job.gate == DependencyGate::Open && has_queued_tasks())
-            {
-                reasons.push(format!(
-                    "{} is waiting for {}, which is down",
-                    job.spec.name, self.jobs[down_service].spec.name
-                ));
-            } else if job.gate == DependencyGate::Waiting && !entire_job_upstream_names.is_empty() {
-                reasons.push(format!("{} is waiting for {}", job.spec.name, entire_job_upstream_names.join(", ")));
-            } else if !per_task_upstream_names.is_empty() {
-                reasons.push(format!(
-                    "{} is waiting for the corresponding tasks of {}",
-                    job.spec.name,
-                    per_task_upstream_names.join(", ")
-                ));
+            let mut names: Vec<&str> = awaited_jobs.iter().map(|job| self.jobs[*job].spec.name.as_str()).collect();
+            if let Some(unlisted_name) = names.get_mut(MAX_LISTED_ITEMS) {
+                *unlisted_name = "others";
             }
+            let part = if is_per_task { "the corresponding tasks of " } else { "" };
+            reasons.push(format!("{} is waiting for {part}{}", job.spec.name, names.join(", ")));
         }
         reasons
+    }
+
+    /// Names the services that are down while tasks that need them are queued.
+    fn service_outage_reasons(&self) -> impl Iterator<Item = String> {
+        let jobs = self.jobs.possibly_unfinished().take(MAX_SCANNED_JOBS);
+        let reasons = jobs.filter(|(_, job)| job.gate == DependencyGate::Open).filter_map(|(id, job)| {
+            let down_service = self.services_of(id).find(|service| !self.is_service_reachable(*service))?;
+            let has_queued_tasks = self.queue.heads().any(|task| task.job == id);
+            let service_name = &self.jobs[down_service].spec.name;
+            has_queued_tasks.then(|| format!("{} is waiting for {service_name}, which is down", job.spec.name))
+        });
+        reasons.take(MAX_WAIT_REASONS)
     }
 
     fn add_resource_wait_reasons(&self, reasons: &mut Vec<String>) {

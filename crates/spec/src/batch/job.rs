@@ -2,7 +2,7 @@
 //! request.
 
 use std::borrow::Cow;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -49,6 +49,9 @@ pub struct Job {
     pub is_embedded: bool,
     /// The source of each task's values, which are substituted for the placeholders in the job's templates.
     pub values: JobValues,
+    /// The names of the values of a batch file's job, for display. Since batch format 6.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub column_names: Vec<String>,
     /// Files that are uploaded for each task.
     pub inputs: Vec<InputSpec>,
     /// Files that each task must produce. A task fails if one is missing that is not optional.
@@ -397,6 +400,22 @@ impl Workdir {
 }
 
 impl Job {
+    /// Returns the name of the value at a position, if it has one.
+    pub fn column_name(&self, position: usize) -> Option<&[u8]> {
+        let name = match &self.values {
+            // A task can have several rows of a table.
+            JobValues::Lists(lists) => &lists.column_names[position.checked_rem(lists.column_names.len())?],
+            _ => self.column_names.get(position)?.as_bytes(),
+        };
+        (!name.is_empty()).then_some(name)
+    }
+
+    /// Returns the jobs that this one depends on, in order and each once.
+    pub fn upstream_jobs(&self) -> Vec<JobId> {
+        let jobs: BTreeSet<JobId> = self.dependencies.iter().map(|dependency| dependency.job).collect();
+        jobs.into_iter().collect()
+    }
+
     /// Returns the jobs that the inputs name.
     pub fn input_jobs(&self) -> impl Iterator<Item = JobId> {
         self.inputs.iter().filter_map(|input| match input {

@@ -8,8 +8,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
 
-use titan_manager::journal::WasteReason;
-use titan_manager::{AcceptedResult, HostId, TaskLifecycle, TaskOutcome};
+use titan_manager::{AcceptedResult, HostId, TaskLifecycle, TaskOutcome, WasteReason};
 use titan_proto::command::ProcessExit;
 use titan_proto::failure::FailureReason;
 use titan_proto::id::{AttemptId, TaskId};
@@ -268,6 +267,14 @@ impl AttemptLog {
         record.has_result = true;
         record.was_accepted = true;
         record.set_measurements(result.process, Some(result.summary));
+    }
+
+    /// Records that nothing ran for the accepted attempt of a task.
+    pub(super) fn withdraw_accepted(&mut self, task: TaskId, at_ms: u64) {
+        let accepted = self.indexes_of_task(task).next().filter(|index| self.get(*index).is_live());
+        if let Some(index) = accepted {
+            self.end(index, AttemptStatus::Withdrawn, at_ms).has_result = false;
+        }
     }
 
     /// Ends the attempts of a finished task, and returns the one that its outcome refers to.

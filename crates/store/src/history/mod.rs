@@ -31,8 +31,8 @@ use std::path::Path;
 
 use titan_config::Error;
 use titan_manager::journal::recovered::ManagerExit;
-use titan_manager::journal::{JobDisplayInfo, JournalEntry, JournaledRows, TimelineEvent};
-use titan_manager::{ControlCommand, HostId, ManagerRecord, SavedState};
+use titan_manager::journal::{BatchCounters, JobDisplayInfo, JournalEntry, JournaledRows, TimelineEvent};
+use titan_manager::{ControlCommand, HostId, ManagerRecord, SavedState, StartedAttempt, TaskOutcome};
 use titan_proto::id::{AttemptId, JobId, TaskId};
 use titan_proto::message::RetainedFiles;
 use titan_spec::batch::{Batch, Job, JobValues};
@@ -69,6 +69,7 @@ pub struct BatchHistory {
     pub exit: Option<ManagerExit>,
     /// The failures that were attributed to a host instead of a task, each with its time.
     pub host_faults: Vec<(HostId, u64)>,
+    pub counters: BatchCounters,
     pub traffic: TrafficTotals,
     pub annotations: TimelineAnnotations,
     /// The last time at which the batch is known to have been running.
@@ -97,6 +98,7 @@ impl BatchHistory {
 
     /// Applies the next entry of the journal.
     pub fn apply(&mut self, entry: JournalEntry) {
+        self.counters.apply(&entry);
         self.traffic.add(&entry);
         match entry {
             JournalEntry::ManagerStarted { host_names, jobs, boot, should_retry_failed, at_ms, .. } => {
@@ -189,6 +191,14 @@ impl BatchHistory {
                 self.attempts.accept(&result, at_ms);
             }
             ManagerRecord::TaskFinished { outcome, summary } => {
+                let outcome = if self.counters.is_reused(outcome.task) {
+                    // A task that is recognized only at run time has been assigned to a host, but never sent there.
+                    self.attempts.withdraw_accepted(outcome.task, at_ms);
+                    let attempt_count = outcome.attempt_count.saturating_sub(1);
+                    TaskOutcome { attempt_count, ..TaskOutcome::without_attempt(outcome.task, outcome.state) }
+                } else {
+                    outcome
+                };
                 let final_attempt = self.attempts.finish_task(&outcome, summary, at_ms);
                 self.tasks.finish(&outcome, final_attempt, at_ms);
             }
@@ -228,11 +238,8 @@ impl BatchHistory {
     /// `progress` have started.
     pub fn observe_running(&mut self, progress: &BatchProgress, now_ms: u64) {
         self.last_event_ms = self.last_event_ms.max(now_ms);
-        for running in progress.workers.iter().flat_map(|worker| &worker.running) {
-            if let Some(attempt) = AttemptId::parse(&running.attempt) {
-                self.attempts
-                    .start_if_scheduled(attempt, now_ms.saturating_sub((running.elapsed_seconds * 1e3) as u64));
-            }
+        for StartedAttempt { attempt, elapsed, .. } in progress.running_attempts(&self.host_names) {
+            self.attempts.start_if_scheduled(attempt, now_ms.saturating_sub(elapsed.as_millis() as u64));
         }
         self.attempts.extend_running(self.last_event_ms);
     }

@@ -62,7 +62,7 @@ impl TaskQuery {
                 "{}\n{}\n{}\n",
                 task.id(),
                 task.host_name().unwrap_or(""),
-                task.reason().unwrap_or("")
+                task.remark().unwrap_or_default()
             );
             task.write_values(&mut haystack);
             haystack.make_ascii_lowercase();

@@ -2,33 +2,40 @@
 
 use std::time::Duration;
 
-use titan_manager::journal::HostTraffic;
 use titan_manager::journal::recovered::ManagerExit;
-use titan_manager::{FinishReason, HostId, TaskCounts, TaskLifecycle};
+use titan_manager::journal::{HostCounts, HostTraffic};
+use titan_manager::{FinishReason, HostId, TaskCounts};
 
 use super::{AttemptStatus, BatchHistory};
 use crate::end_marker::{BatchLifecycle, EndMarker};
 use crate::failures::FailureGroups;
+use crate::host_status::HostStatus;
+use crate::job_progress::JobList;
 use crate::naming::legacy_label;
 use crate::progress::{BatchProgress, FailureSummary, MAX_LISTED_RUNNING_TASKS, TaskProgress, WorkerProgress};
 
 impl BatchHistory {
+    /// Counts the tasks of each job in each state.
+    pub fn job_counts(&self) -> Vec<TaskCounts> {
+        let mut counts = self.tasks.totals();
+        counts.resize(counts.len().max(self.jobs.len()), TaskCounts::default());
+        for task in self.tasks() {
+            counts[task.task.job.0 as usize].add(task.state);
+        }
+        counts
+    }
+
     /// Counts the tasks in each state.
     pub fn counts(&self) -> TaskCounts {
-        let mut counts = TaskCounts { is_growing: self.tasks.is_growing(), ..TaskCounts::default() };
-        for task in self.tasks() {
-            counts.total += 1;
-            match task.state {
-                TaskLifecycle::Pending => {}
-                TaskLifecycle::Scheduled => counts.scheduled += 1,
-                TaskLifecycle::Running => counts.running += 1,
-                TaskLifecycle::Completed => counts.completed += 1,
-                TaskLifecycle::Failed => counts.failed += 1,
-                TaskLifecycle::Cancelled => counts.cancelled += 1,
-            }
-        }
+        self.total_counts(&self.job_counts())
+    }
+
+    fn total_counts(&self, job_counts: &[TaskCounts]) -> TaskCounts {
+        let mut counts: TaskCounts = job_counts.iter().copied().sum();
         // Titan 0.3.0 downloaded no tasks of a detached batch that was cancelled before it had results.
-        if let Some(ManagerExit { completion, is_final: true, .. }) = self.exit.filter(|_| counts.total == 0) {
+        if counts.total == 0
+            && let Some(ManagerExit { completion, is_final: true, .. }) = self.exit
+        {
             counts.total = completion.cancelled;
             counts.cancelled = completion.cancelled;
         }
@@ -48,38 +55,28 @@ impl BatchHistory {
 
     /// Returns the outcome if the batch has finished permanently.
     pub fn outcome(&self) -> Option<EndMarker> {
-        let ManagerExit { completion, exit_code, at_ms, .. } = self.exit.filter(|exit| exit.is_final)?;
-        let state = match (exit_code, completion.reason) {
+        let exit = self.exit.filter(|exit| exit.is_final)?;
+        let state = match (exit.exit_code, exit.completion.reason) {
             (0, _) => BatchLifecycle::Completed,
             (_, FinishReason::Cancelled) => BatchLifecycle::Cancelled,
             _ => BatchLifecycle::Failed,
         };
-        Some(EndMarker { state, completion, exit_code, at_ms })
+        Some(EndMarker::new(exit, state))
     }
 
     /// Returns the progress of a batch whose manager cannot be asked.
     pub fn progress(&self) -> BatchProgress {
-        let TaskCounts { total, scheduled, running, completed, failed, cancelled, is_growing } = self.counts();
+        let job_counts = self.job_counts();
+        let TaskCounts { total, scheduled, running, completed, failed, cancelled, is_growing } =
+            self.total_counts(&job_counts);
         let mut workers: Vec<WorkerProgress> =
             (0..self.host_names.len() as u32).map(|id| self.idle_worker(id)).collect();
-        let mut retries = 0;
-        for attempt in self.attempts.iter() {
-            match (attempt.status, workers.get_mut(attempt.host.0 as usize)) {
-                (AttemptStatus::Completed, Some(worker)) => worker.completed += 1,
-                (AttemptStatus::Retried, _) => retries += u64::from(attempt.is_task_fault),
-                (AttemptStatus::Lost, _) => retries += 1,
-                _ => {}
-            }
-        }
         let running_attempts = self.attempts.iter().filter(|attempt| attempt.status == AttemptStatus::Running);
         for attempt in running_attempts.take(MAX_LISTED_RUNNING_TASKS) {
             if let (Some(id), Some(worker)) = (attempt.id, workers.get_mut(attempt.host.0 as usize)) {
                 let elapsed = Duration::from_millis(self.last_event_ms.saturating_sub(attempt.start_ms));
                 worker.running.push(TaskProgress::new(&self.naming, attempt.task, id, elapsed));
             }
-        }
-        for (host, _) in &self.host_faults {
-            workers.get_mut(host.0 as usize).into_iter().for_each(|worker| worker.faults += 1);
         }
         let is_paused = self.is_paused && self.outcome().is_none();
         let pause_notice = is_paused.then(|| "the batch is paused, and stays paused when it is resumed".to_owned());
@@ -92,7 +89,10 @@ impl BatchHistory {
             completed,
             failed,
             cancelled,
-            retries,
+            retries: self.counters.retry_count(),
+            reused: self.counters.reused_count(),
+            // Only a manager knows what a job waits for.
+            jobs: JobList::new(&self.naming, &job_counts, &self.counters, &|_| Vec::new()),
             elapsed_seconds: self.elapsed_ms() as f64 / 1e3,
             workers,
             wait_reasons: pause_notice.into_iter().chain(feed_notice).map(Into::into).collect(),
@@ -103,11 +103,12 @@ impl BatchHistory {
     }
 
     fn idle_worker(&self, host_id: u32) -> WorkerProgress {
+        let HostCounts { completed, faults, .. } = self.counters.host(HostId(host_id));
         WorkerProgress {
             host: self.host_name(HostId(host_id)).to_owned(),
-            state: "ended".to_owned(),
-            completed: 0,
-            faults: 0,
+            state: HostStatus::Stopped,
+            completed,
+            faults,
             traffic: HostTraffic {
                 sent_bytes: self.traffic.sent_bytes(host_id).unwrap_or(0),
                 received_bytes: self.traffic.received_bytes(host_id),

@@ -90,6 +90,14 @@ impl<'a> TaskView<'a> {
         self.own_reason().map(|reason| &**reason).or((self.state == TaskLifecycle::Cancelled).then_some(STOPPED_REASON))
     }
 
+    /// Explains the task's state to a reader: its [`Self::reason`], or else that it was reused.
+    pub fn remark(&self) -> Option<Cow<'a, str>> {
+        if !self.is_reused() {
+            return self.reason().map(Cow::Borrowed);
+        }
+        Some(self.reused_from().map_or("reused".into(), |origin| format!("reused from {}", origin.batch.id).into()))
+    }
+
     /// Like [`Self::reason`], but returns `None` for a task that was only stopped together with its batch.
     pub fn own_reason(&self) -> Option<&'a FailureReason> {
         self.outcome?.reason.as_deref()
@@ -130,16 +138,19 @@ impl<'a> TaskView<'a> {
         }
     }
 
-    /// Appends the values to `text`, separated by spaces and with control characters escaped.
+    /// Appends the values to `text`, separated by spaces and with control characters escaped. The value of a column
+    /// that has a name is written as `name=value`.
     pub fn write_values(&self, text: &mut String) {
+        let job = self.history.job(self.task.job);
         for (position, value) in self.values().iter().enumerate() {
             if position > 0 {
                 text.push(' ');
             }
-            for chunk in value.utf8_chunks() {
-                push_printable_str(text, chunk.valid());
-                text.extend(chunk.invalid().escape_ascii().map(char::from));
+            if let Some(name) = job.and_then(|job| job.column_name(position)) {
+                push_printable_bytes(text, name);
+                text.push('=');
             }
+            push_printable_bytes(text, value);
         }
     }
 
@@ -185,7 +196,7 @@ impl<'a> TaskView<'a> {
     }
 
     pub fn is_reused(&self) -> bool {
-        self.reused_from().is_some() || self.legacy_reused_at_ms().is_some()
+        self.history.counters.is_reused(self.task)
     }
 
     /// Returns where the task's result comes from, if it was reused.
@@ -206,5 +217,12 @@ impl<'a> TaskView<'a> {
     /// Returns `true` if the task has ever been FAILED or CANCELLED, even if it has completed since.
     pub fn was_unsuccessful(&self) -> bool {
         self.history.tasks.was_unsuccessful(self.task)
+    }
+}
+
+fn push_printable_bytes(text: &mut String, bytes: &[u8]) {
+    for chunk in bytes.utf8_chunks() {
+        push_printable_str(text, chunk.valid());
+        text.extend(chunk.invalid().escape_ascii().map(char::from));
     }
 }

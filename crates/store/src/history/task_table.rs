@@ -3,7 +3,7 @@
 use std::collections::HashSet;
 use std::sync::Arc;
 
-use titan_manager::{TaskLifecycle, TaskOutcome};
+use titan_manager::{TaskCounts, TaskLifecycle, TaskOutcome};
 use titan_proto::failure::FailureReason;
 use titan_proto::id::{JobId, TaskId};
 
@@ -86,6 +86,16 @@ impl TaskTable {
     /// Returns `true` if more tasks may be added.
     pub(super) fn is_growing(&self) -> bool {
         self.jobs.iter().any(|extent| !extent.is_closed)
+    }
+
+    /// Returns the number of tasks of each job, and whether it may grow.
+    pub(super) fn totals(&self) -> Vec<TaskCounts> {
+        let totals = |extent: &JobExtent| TaskCounts {
+            total: extent.task_count.into(),
+            is_growing: !extent.is_closed,
+            ..TaskCounts::default()
+        };
+        self.jobs.iter().map(totals).collect()
     }
 
     pub(super) fn ids(&self) -> impl Iterator<Item = TaskId> {

@@ -4,8 +4,8 @@ use std::fs;
 use std::sync::Arc;
 use std::time::Duration;
 
-use titan_manager::journal::{BootId, WasteReason};
-use titan_manager::{BatchCompletion, FinishReason, TaskLifecycle, TaskOutcome};
+use titan_manager::journal::BootId;
+use titan_manager::{BatchCompletion, FinishReason, TaskLifecycle, TaskOutcome, WasteReason};
 use titan_proto::failure::FailureReason;
 use titan_proto::id::Epoch;
 use titan_system::{RealSystem, System};

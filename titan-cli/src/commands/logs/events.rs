@@ -93,6 +93,7 @@ struct BatchEvent {
     reason: Option<String>,
     /// Run time of a completed task.
     wall_seconds: Option<f64>,
+    is_reused: bool,
     description: String,
 }
 
@@ -191,10 +192,12 @@ impl EventDecoder<'_> {
                 legacy_kind,
                 host,
                 reason: reason.map(str::to_owned),
-                wall_seconds: None,
                 description,
+                ..BatchEvent::default()
             };
         match record {
+            // The attempt of a task that was reused at run time never reached its host.
+            ManagerRecord::AttemptAssigned { task, .. } if self.history.counters.is_reused(*task) => None,
             ManagerRecord::AttemptAssigned { task, attempt, host } => {
                 let description =
                     if self.assignments.contains_key(attempt) { "ADOPTED by the new manager" } else { "ASSIGNED" };
@@ -216,6 +219,14 @@ impl EventDecoder<'_> {
                 Some(new_task_event(*task, "ATTEMPT_FAILED", Some(*host), Some(&**reason), description))
             }
             ManagerRecord::TaskFinished { outcome, .. } if self.is_repeated_cancellation(outcome) => None,
+            ManagerRecord::TaskFinished {
+                outcome: TaskOutcome { task, state: state @ TaskLifecycle::Completed, .. },
+                ..
+            } if self.history.counters.is_reused(*task) => {
+                let remark = self.history.task(*task).remark().unwrap_or_default();
+                let description = format!("{}: {}", state.as_str(), printable(&remark));
+                Some(BatchEvent { is_reused: true, ..new_task_event(*task, state.as_str(), None, None, description) })
+            }
             ManagerRecord::TaskFinished {
                 outcome: TaskOutcome { task, state, host, reason, process, .. },
                 summary,
@@ -301,6 +312,7 @@ impl BatchEvent {
             "host": self.host.map(|host| history.host_name(host)),
             "reason": self.reason,
             "seconds": self.wall_seconds,
+            "reused": self.is_reused,
         })
     }
 }

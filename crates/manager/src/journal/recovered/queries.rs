@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use titan_proto::id::{AttemptId, Epoch, JobId, TaskId};
 
-use super::{HostCounts, RecoveredResult, RecoveredState, RecoveredTask, RecoveredTaskState};
-use crate::effect::{AcceptedResult, TaskOutcome};
+use super::{RecoveredResult, RecoveredState, RecoveredTask, RecoveredTaskState};
+use crate::effect::TaskOutcome;
 use crate::event::HostId;
 use crate::journal::outputs::CommittedFile;
 use crate::status::{TaskCounts, TaskLifecycle};
@@ -161,11 +161,6 @@ impl RecoveredState {
         counts
     }
 
-    /// Returns the statistics of one host.
-    pub fn host_counts(&self, host: HostId) -> HostCounts {
-        self.host_counts.get(&host).copied().unwrap_or_default()
-    }
-
     /// Returns the results that must be in the spool for the batch to be resumed.
     pub fn required_results(&self) -> Vec<RecoveredResult> {
         let required_result = |(task, recovered): (&TaskId, &RecoveredTask)| {
@@ -208,9 +203,7 @@ impl RecoveredState {
     /// Returns the tasks that were reusing the result of another batch when Titan exited, and whose output files were
     /// not journaled yet.
     pub fn partially_reused_tasks(&self) -> Vec<TaskId> {
-        // A reused result has neither a process nor a run time, because nothing ran.
-        let is_reused = |result: &AcceptedResult| result.process.is_none() && result.summary.run_time_us == 0;
-        let is_partially_reused = |recovered: &RecoveredTask| matches!(&recovered.state, RecoveredTaskState::Committing(result) if is_reused(result));
+        let is_partially_reused = |recovered: &RecoveredTask| matches!(&recovered.state, RecoveredTaskState::Committing(result) if result.is_reused());
         self.tasks.iter().filter(|(_, recovered)| is_partially_reused(recovered)).map(|(task, _)| *task).collect()
     }
 
@@ -233,15 +226,5 @@ impl RecoveredState {
     pub fn is_service_shut_down(&self, service: JobId) -> bool {
         self.is_cancel_requested
             || self.schedule.services.get(&service).is_some_and(|recovered| recovered.shutdown_decision.is_some())
-    }
-
-    /// Returns the number of attempts that were repeated after a failure of their task or their host.
-    pub fn retry_count(&self) -> u64 {
-        // The last failed attempt of a FAILED task was not repeated.
-        let has_failed = |task: &&RecoveredTask| {
-            task.failures > 0
-                && matches!(&task.state, RecoveredTaskState::Finished(finished) if finished.outcome.state == TaskLifecycle::Failed)
-        };
-        self.wasted_attempt_count.saturating_sub(self.tasks.values().filter(has_failed).count() as u64)
     }
 }

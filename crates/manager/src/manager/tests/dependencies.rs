@@ -134,17 +134,16 @@ fn wait_reasons_name_unmet_dependencies() {
     let mut harness = ManagerHarness::new();
     let named_job = |name: &str, dependencies| JobSpec { name: name.into(), dependencies, ..test_job(TaskCount(2)) };
     harness.submit(named_job("first", vec![])).submit(named_job("second", vec![after_job(JOB_0)]));
-    assert_eq!(
-        harness.manager.wait_reasons(),
-        ["second is waiting for first", "no host is up; waiting for one to connect"]
-    );
+    assert_eq!(harness.manager.dependency_wait_reasons(), ["second is waiting for first"]);
+    assert_eq!(harness.manager.wait_reasons(), ["no host is up; waiting for one to connect"]);
     harness.submit(named_job("third", vec![after_matching_task(JOB_0)])).join(WORKER_1, SlotCount(4));
     assert_eq!(
-        harness.manager.wait_reasons(),
+        harness.manager.dependency_wait_reasons(),
         ["second is waiting for first", "third is waiting for the corresponding tasks of first"]
     );
+    assert_eq!([0, 1, 2].map(|job| harness.manager.awaited_jobs(JobId(job))), [vec![], vec![JOB_0], vec![JOB_0]]);
     harness.complete(WORKER_1, attempt(1)).complete(WORKER_1, attempt(2));
-    assert_eq!(harness.manager.wait_reasons(), [] as [&str; 0]);
+    assert_eq!(harness.manager.dependency_wait_reasons(), [] as [&str; 0]);
 }
 
 #[test]

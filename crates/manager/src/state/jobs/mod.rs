@@ -39,6 +39,8 @@ pub(crate) struct ManagedJob {
     pub(crate) pending_count: u32,
     /// Number of tasks in a final state.
     pub(crate) finished_count: u32,
+    failed_count: u32,
+    cancelled_count: u32,
     /// Index of the FAILED or CANCELLED task that dependent tasks cite when they cannot run. This is the first such
     /// task, or the latest one for a service.
     pub(crate) failure_cause_index: Option<u32>,
@@ -69,6 +71,18 @@ impl ManagedJob {
     /// Returns true if the job is closed and all of its tasks are in a final state.
     pub(crate) fn is_finished(&self) -> bool {
         self.spec.is_closed && self.finished_count as usize == self.tasks.len()
+    }
+
+    /// Returns the total number of tasks, and the number in each final state.
+    pub(crate) fn counts(&self) -> TaskCounts {
+        TaskCounts {
+            total: self.spec.task_count.into(),
+            completed: (self.finished_count - self.failed_count - self.cancelled_count).into(),
+            failed: self.failed_count.into(),
+            cancelled: self.cancelled_count.into(),
+            is_growing: !self.spec.is_closed || self.spec.awaits_rows,
+            ..TaskCounts::default()
+        }
     }
 
     pub(crate) fn depends_on(&self, upstream: JobId) -> bool {
@@ -143,6 +157,8 @@ impl JobTable {
             row_table,
             pending_count: 0,
             finished_count: 0,
+            failed_count: 0,
+            cancelled_count: 0,
             failure_cause_index: None,
             dependents: Vec::new(),
             involves_service,
@@ -271,6 +287,8 @@ impl JobTable {
         self.request_row_check(task.job);
         let job = &mut self.jobs[task.job.0 as usize];
         job.finished_count += 1;
+        job.failed_count += u32::from(state == TaskState::Failed);
+        job.cancelled_count += u32::from(state == TaskState::Cancelled);
         if let (Some(table), TaskState::Completed) = (&mut job.row_table, state) {
             table.forget_raises(task.index);
         }
@@ -292,10 +310,13 @@ impl JobTable {
 
     /// Makes a finished task PENDING again.
     pub(crate) fn reopen(&mut self, task: TaskId) {
-        *self.count_mut(self.state(task)) -= 1;
+        let state = self.state(task);
+        *self.count_mut(state) -= 1;
         self.finished_prefix_len = self.finished_prefix_len.min(task.job.0 as usize);
         let job = self.job_mut(task.job);
         job.finished_count -= 1;
+        job.failed_count -= u32::from(state == TaskState::Failed);
+        job.cancelled_count -= u32::from(state == TaskState::Cancelled);
         job.pending_count += 1;
         job.tasks.reopen(task.index);
         self.version += 1;
@@ -370,11 +391,10 @@ impl JobTable {
         self[job].spec.service.as_ref().is_some_and(|service| service.is_stateful)
     }
 
-    /// Returns the task counts. This table does not track attempts on workers, so `scheduled` is zero, and `running`
-    /// counts only the tasks whose outputs are being committed.
+    /// Returns the total number of tasks, and the number in each final state.
     pub(crate) fn counts(&self) -> TaskCounts {
         let is_growing = self.has_open_jobs() || self.unread_job_count > 0;
-        TaskCounts { running: self.commits.len() as u64, is_growing, ..self.counts }
+        TaskCounts { is_growing, ..self.counts }
     }
 
     /// Returns true if a job may get more tasks from outside the batch.
@@ -438,6 +458,8 @@ impl JobTable {
         assert_eq!(total, tasks().count() as u64, "tasks of all jobs");
         let final_counts = [TaskState::Completed, TaskState::Failed, TaskState::Cancelled].map(count);
         assert_eq!([completed, failed, cancelled], final_counts, "the counters of final states");
+        let job_sums: TaskCounts = self.jobs.iter().map(ManagedJob::counts).sum();
+        assert_eq!([job_sums.completed, job_sums.failed, job_sums.cancelled], final_counts, "the counters of the jobs");
         assert!(self.commits.keys().all(|task| self.state(*task) == TaskState::Committing), "tasks being committed");
         assert_eq!(
             self.open_job_count,
