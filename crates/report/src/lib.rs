@@ -9,6 +9,7 @@
 //! - [`critical_path`] finds the chain of tasks that determined the duration of the batch.
 //! - [`page`], [`tables`], [`task_table`] and [`live_status`] are the HTML templates. [`timeline_data`] builds the JSON
 //!   that `page.js` draws, and [`commands`] the commands that the page shows.
+//! - [`job_graph`] draws the jobs of a pipeline, in the places that [`graph_layout`] gives them.
 //! - [`metrics`] writes the metrics file, both during and after a run.
 
 #![forbid(unsafe_code)]
@@ -21,6 +22,8 @@
 mod analysis;
 mod commands;
 mod critical_path;
+mod graph_layout;
+mod job_graph;
 mod live_status;
 pub mod metrics;
 mod page;
@@ -82,7 +85,7 @@ impl ReportSource<'_> {
     }
 
     /// Renders everything that changes on the live page, except for the tasks. Also returns the data of the timeline.
-    pub fn overview_fragments(&self) -> ([Fragment; 5], serde_json::Value) {
+    pub fn overview_fragments(&self) -> ([Fragment; 6], serde_json::Value) {
         let analysis = BatchAnalysis::new(self.history);
         (page::overview_fragments(self, &analysis), timeline_data::build_timeline_data(self.history, &analysis))
     }
@@ -108,15 +111,24 @@ impl ReportSource<'_> {
         if self.view.state != BatchLifecycle::Running {
             return progress;
         }
-        let BatchProgress { total, scheduled, running, completed, failed, cancelled, workers, .. } =
-            self.history.progress();
+        let BatchProgress {
+            total, scheduled, running, completed, failed, cancelled, reused, mut jobs, workers, ..
+        } = self.history.progress();
+        for job in &mut jobs.listed {
+            if let Ok(index) = progress.jobs.listed.binary_search_by_key(&job.job, |published| published.job)
+                && job.counts.pending() > 0
+            {
+                job.waits_for = std::mem::take(&mut progress.jobs.listed[index].waits_for);
+            }
+        }
         for logged in workers {
             if let Some(worker) = progress.workers.iter_mut().find(|worker| worker.host == logged.host) {
                 worker.completed = logged.completed;
                 worker.running = logged.running;
             }
         }
-        BatchProgress { total: total.max(progress.total), scheduled, running, completed, failed, cancelled, ..progress }
+        let total = total.max(progress.total);
+        BatchProgress { total, scheduled, running, completed, failed, cancelled, reused, jobs, ..progress }
     }
 
     /// Returns the end of an attempt's stdout and of its stderr.

@@ -10,6 +10,7 @@ use titan_store::progress::BatchProgress;
 use titan_store::specification::reject_legacy;
 
 use super::analysis::{BatchAnalysis, duration_from_ms};
+use super::job_graph::pipeline_section;
 use super::live_status::progress_section;
 use super::tables::{critical_path_section, failures_section, hosts_section, jobs_section};
 use super::task_table::tasks_section;
@@ -32,7 +33,7 @@ pub(super) fn render(source: &ReportSource<'_>, kind: PageKind) -> Markup {
     let batch_header = source.stored.header.clone().unwrap_or_default();
     let title = format!("{} {}", printable(&batch_header.name), source.stored.id);
     let analysis = BatchAnalysis::new(source.history);
-    let [status, progress, finding, failures, statistics] =
+    let [status, progress, finding, jobs, failures, statistics] =
         overview_fragments(source, &analysis).map(|(_, markup)| markup);
     // HTML escaping does not work inside a script element, so use a JSON escape for `<`. This keeps `</script>` and
     // `<!--` out of the data.
@@ -64,6 +65,7 @@ pub(super) fn render(source: &ReportSource<'_>, kind: PageKind) -> Markup {
                     @if is_live { img id="image" alt="The image that the batch renders" hidden; }
                 } "\n"
                 main { "\n"
+                    div id="pipeline" { (jobs) } "\n"
                     (PreEscaped(TIMELINE_HTML))
                     div id="failures" { (failures) } "\n"
                     (tasks_section(source.history, kind)) "\n"
@@ -82,7 +84,7 @@ pub(super) fn render(source: &ReportSource<'_>, kind: PageKind) -> Markup {
     }
 }
 
-pub(super) fn overview_fragments(source: &ReportSource<'_>, analysis: &BatchAnalysis<'_>) -> [Fragment; 5] {
+pub(super) fn overview_fragments(source: &ReportSource<'_>, analysis: &BatchAnalysis<'_>) -> [Fragment; 6] {
     let progress = source.progress();
     let history = source.history;
     let statistics = html! {
@@ -94,6 +96,7 @@ pub(super) fn overview_fragments(source: &ReportSource<'_>, analysis: &BatchAnal
         ("status", html! { (status_line(source, &progress)) }),
         ("progress", progress_section(source, &progress)),
         ("finding", html! { (analysis.summary(history)) }),
+        ("pipeline", html! { @if progress.jobs.is_pipeline { (pipeline_section(history, &progress.jobs)) } }),
         (
             "failures",
             html! { @if !analysis.failure_groups.is_empty() { (failures_section(source, &analysis.failure_groups)) } },
@@ -116,10 +119,11 @@ fn status_line(ReportSource { view, history, .. }: &ReportSource<'_>, progress: 
     };
     let cancelled_suffix =
         if progress.cancelled > 0 { format!(", {} CANCELLED", progress.cancelled) } else { String::new() };
+    let reused_suffix = if progress.reused > 0 { format!(" ({} reused)", progress.reused) } else { String::new() };
     let completed = progress.completed;
     let failed = progress.failed;
     format!(
-        "{state_text}: {completed} of {total} tasks COMPLETED, {failed} FAILED{cancelled_suffix}. Started {started_at}; elapsed time {elapsed}{runs_suffix}."
+        "{state_text}: {completed} of {total} tasks COMPLETED{reused_suffix}, {failed} FAILED{cancelled_suffix}. Started {started_at}; elapsed time {elapsed}{runs_suffix}."
     )
 }
 
