@@ -1,5 +1,6 @@
 //! `titan batch`: runs the jobs of a batch file in dependency order.
 
+mod dot;
 mod dry_run;
 
 use std::ffi::OsString;
@@ -65,6 +66,9 @@ pub(crate) struct BatchArgs {
     /// Print each task's shell command without running it; with --reuse, also whether it would run
     #[arg(long, help_heading = "Output")]
     pub(crate) dry_run: bool,
+    /// With --dry-run, print the graph of the jobs in the DOT language of Graphviz instead
+    #[arg(long, requires = "dry_run", help_heading = "Output")]
+    pub(crate) dot: bool,
 }
 
 const BATCH_EXAMPLES: &str = "\
@@ -132,6 +136,10 @@ pub(crate) fn run(args: &BatchArgs) -> Result<u8, CliError> {
         if batch.settings.reuse_results {
             let is_detached = args.common.detach.detach && background::try_plan_handover(&args.common);
             plan = titan_lifecycle::plan(&batch, &options, is_detached, &*frontend::terminal())?;
+        }
+        if args.dot {
+            print(dot::format_graph(&batch, &plan.jobs))?;
+            return Ok(exit::SUCCESS);
         }
         return dry_run::print_tasks(&batch, &plan.jobs);
     }
