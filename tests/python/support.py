@@ -1,4 +1,4 @@
-"""Helpers of the executor's tests. tests/cli/executor.rs runs each test file in an empty directory and home."""
+"""Helpers of the executor's tests. tests/cli/execution/executor.rs runs each test file in an empty directory and home."""
 
 import json
 import subprocess

@@ -1,4 +1,4 @@
-//! Tests of the results file. The simulation and `tests/cli/absences.rs` test how the results reach a manager.
+//! Tests of the results file. The simulation and `tests/cli/hosts/absences.rs` test how the results reach a manager.
 
 use std::cell::Cell;
 use std::path::Path;
