@@ -7,11 +7,13 @@ use std::time::Duration;
 
 use rustix::process::Signal;
 use titan_prerequisites::require_unshare;
-use titan_tests::test_env::batches::{exec_command, kill_titan, read_stdout, spawn_titan, task_start_counts};
+use titan_tests::test_env::batches::{
+    exec_command, kill_titan, latest_batch_id, read_stdout, spawn_titan, task_start_counts,
+};
 use titan_tests::test_env::process::send_signal;
 use titan_tests::test_env::shell_hosts::{
-    assert_each_ran_once, blocking_task_script, unblock_matching_tasks, wait_for_started_tasks, wait_for_task_counts,
-    write_shell_cluster,
+    assert_each_ran_once, blocking_task_script, private_tmp_script, unblock_matching_tasks, wait_for_started_tasks,
+    wait_for_task_counts, write_shell_cluster,
 };
 use titan_tests::test_env::terminal::PseudoTerminal;
 use titan_tests::test_env::{TestEnv, TestProcess, WAIT_TIMEOUT};
@@ -88,11 +90,17 @@ fn resume_collects_results_from_a_host_that_it_does_not_use() {
 #[test]
 fn fetch_reaches_the_hosts_of_a_resume() {
     let env = TestEnv::new();
-    write_shell_cluster(&env, &["alpha", "beta"], /* slots */ 1);
-    env.run_sh("$titan map --cluster c.toml -S alpha -s 'test $HOST_NAME = beta && echo {} > undeclared' ::: 1")
+    // Hosts keep files in their cache. If they shared one, alpha could serve beta's file.
+    env.write_cluster(format!(
+        "[[host]]\nname = 'alpha'\ncommand = ['sh']\n\
+         [[host]]\nname = 'beta'\ncommand = ['env', 'XDG_CACHE_HOME={}', 'sh']\n",
+        env.home().join("beta-cache").display()
+    ));
+    env.run_sh("$titan map --cluster c.toml -S alpha -s 'test $TITAN_HOST = beta && echo {} > undeclared' ::: 1")
         .assert_exit_code(1);
     env.run_titan("resume --retry-failed --cluster c.toml -S beta").assert_exit_code(0);
     env.run_titan("fetch").assert_exit_code(0);
+    assert_eq!(env.read_text(&format!("{}-1/undeclared", latest_batch_id(&env))), "1\n");
 }
 
 #[test]
@@ -184,16 +192,14 @@ fn cleaned_tmp_does_not_make_a_running_agent_look_dead() {
         return;
     }
     let env = TestEnv::new();
-    // The host has a private /tmp, so that no other agent's files are removed. Its home directory and titan, which
-    // may both be in /tmp, stay visible.
-    let root = env.home().parent().unwrap().display().to_string();
+    // The host has a private /tmp, so that no other agent's files are removed.
+    let private_tmp = private_tmp_script(&env);
     env.write_cluster("[[host]]\nname = 'alpha'\ncommand = ['sh']\n");
     let task_script = blocking_task_script(&env, 0);
     env.write(
         "test.sh",
         format!(
-            "bin=$(dirname $titan); exec 3< {root} 4< $bin; mount -t tmpfs none /tmp; mkdir -p {root} $bin
-             mount --no-canonicalize --rbind /proc/self/fd/3 {root}; mount --no-canonicalize --rbind /proc/self/fd/4 $bin
+            "{private_tmp}
              $titan map --cluster c.toml -s '{task_script}' ::: 1 &
              until $titan status | grep -q '1 running'; do sleep 0.05; done
              kill -9 $!; wait; rm -r /tmp/titan-meet-* && exec $titan resume -v"
@@ -208,22 +214,38 @@ fn cleaned_tmp_does_not_make_a_running_agent_look_dead() {
     assert_eq!((task_start_counts(&env)["1"], read_stdout(&env)), (1, "1\n".to_owned()));
 }
 
+/// Starts a batch with one blocked task. Its only inhibitor is a fake `program`, which writes its arguments to the file
+/// `inhibited`.
+fn spawn_with_fake_inhibitor(env: &TestEnv, program: &str, inhibit_sleep: bool) -> TestProcess {
+    env.write_cluster(format!("[scheduler]\ninhibit_sleep = {inhibit_sleep}\n[[host]]\nlocal = true\n"));
+    env.write(&format!("bin/{program}"), "#!/bin/sh\necho \"$@\" > inhibited; exec cat");
+    // The PATH must not have the machine's own inhibitor.
+    env.run_sh("chmod +x bin/*; for name in sh cat sleep; do ln -s $(command -v $name) bin; done").assert_exit_code(0);
+    let script = blocking_task_script(env, 0);
+    let titan = spawn_titan(env, &format!("env PATH=$PWD/bin $titan map --cluster c.toml -s '{script}' ::: 1"));
+    wait_for_started_tasks(env, 1);
+    titan
+}
+
 #[test]
 fn idle_sleep_is_inhibited_unless_turned_off() {
-    for (program, inhibit_sleep) in [("systemd-inhibit", true), ("caffeinate", true), ("systemd-inhibit", false)] {
+    // Titan inhibits sleep only after a delay. This batch outlasts it, because it runs during both of the others.
+    let turned_off_env = TestEnv::new();
+    let turned_off_titan =
+        spawn_with_fake_inhibitor(&turned_off_env, "systemd-inhibit", /* inhibit_sleep */ false);
+    for (program, first_arg) in [("systemd-inhibit", "--what=idle "), ("caffeinate", "-i ")] {
         let env = TestEnv::new();
-        env.write_cluster(format!("[scheduler]\ninhibit_sleep = {inhibit_sleep}\n[[host]]\nlocal = true\n"));
-        env.write(&format!("bin/{program}"), "#!/bin/sh\necho \"$@\" > inhibited; exec cat");
-        // The PATH must not have the machine's own inhibitor.
-        env.run_sh("chmod +x bin/*; for name in sh cat sleep; do ln -s $(command -v $name) bin; done")
-            .assert_exit_code(0);
-        let script = if inhibit_sleep { "until test -s inhibited; do sleep 0.05; done" } else { "true" };
-        env.run_sh(&format!("PATH=$PWD/bin $titan map --cluster c.toml -n0 -s '{script}' ::: 1")).assert_exit_code(0);
-        let has_inhibited = fs::read_to_string(env.path("inhibited"))
-            .is_ok_and(|args| args.contains("=idle") || args.starts_with("-i "));
-        assert_eq!(has_inhibited, inhibit_sleep, "{program}");
+        let titan = spawn_with_fake_inhibitor(&env, program, /* inhibit_sleep */ true);
+        let args = wait_for_file(&env, "inhibited");
+        assert!(args.starts_with(first_arg), "{program} {args}");
+        env.unblock_tasks();
+        titan.wait().assert_exit_code(0);
         env.wait_for_cleanup();
     }
+    turned_off_env.unblock_tasks();
+    turned_off_titan.wait().assert_exit_code(0);
+    assert!(!turned_off_env.path("inhibited").exists(), "sleep was inhibited although that is turned off");
+    turned_off_env.wait_for_cleanup();
 }
 
 #[test]

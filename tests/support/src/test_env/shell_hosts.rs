@@ -13,6 +13,7 @@ use serde_json::Value;
 use super::batches::task_start_counts;
 use super::process::send_signal;
 use super::{TestEnv, TestProcess, WAIT_TIMEOUT};
+use crate::program::titan_path;
 use crate::testbed::wait_until;
 
 /// Host names for a cluster in which every host is a manager replica: it stores the batch's journal and can become the
@@ -33,6 +34,20 @@ pub fn write_shell_cluster(env: &TestEnv, host_names: &[&str], slots: u32) {
     };
     let tables: String = host_names.iter().map(host_table).collect();
     env.write_cluster(format!("[scheduler]\ntick = '100ms'\nheartbeat = '300ms'\nspeculate = 'off'\n{tables}"));
+}
+
+/// Returns a script that replaces `/tmp` in its mount namespace, to hide the files that all agents of a user share.
+///
+/// The test's directories and titan, which may both be in `/tmp`, stay visible.
+pub fn private_tmp_script(env: &TestEnv) -> String {
+    let home = env.home();
+    let root = home.parent().expect("the home directory has a parent").display();
+    let bin = titan_path().parent().expect("titan is in a directory").display();
+    format!(
+        "exec 3< {root} 4< {bin}; mount -t tmpfs none /tmp && mkdir -p {root} {bin} && \
+         mount --no-canonicalize --rbind /proc/self/fd/3 {root} && \
+         mount --no-canonicalize --rbind /proc/self/fd/4 {bin} || exit"
+    )
 }
 
 /// Returns a script for `titan map -s` that records its start for [`task_start_counts`], blocks, and prints its value.
