@@ -1,13 +1,13 @@
 //! Tests that a broken, unreachable or shared host does not fail the tasks that could run elsewhere or later.
 
 use rustix::process::Signal;
-use titan_prerequisites::require_unshare;
+use titan_prerequisites::{require_programs, require_unshare};
 use titan_tests::budget::BudgetPermit;
 use titan_tests::test_env::batches::{spawn_titan, task_start_counts};
 use titan_tests::test_env::process::send_signal;
 use titan_tests::test_env::shell_hosts::{
-    THREE_HOSTS, blocking_task_script, wait_for_started_tasks, wait_for_status, wait_for_task_counts,
-    write_shell_cluster,
+    THREE_HOSTS, blocking_task_script, private_tmp_script, wait_for_started_tasks, wait_for_status,
+    wait_for_task_counts, write_shell_cluster,
 };
 use titan_tests::test_env::{TestEnv, WAIT_TIMEOUT};
 use titan_tests::testbed::wait_until;
@@ -85,13 +85,29 @@ fn tasks_wait_while_their_service_is_silent() {
 
 #[test]
 fn directories_of_a_live_agent_are_locked_against_cleaners() {
+    if !(require_programs(&["flock"]) && require_unshare(&["--mount", "--map-root-user"], "true")) {
+        return;
+    }
     let env = TestEnv::new();
-    write_shell_cluster(&env, &["alpha"], /* slots */ 1);
-    // Like systemd-tmpfiles, the task tries to lock its own directory, the agent's socket directory, and their parents.
-    let script = "is_locked() { until test $1 = /; do flock -n $1 true || return 0; set -- $(dirname $1); done; false; }; \
-              is_locked $PWD && is_locked /tmp/titan-meet-$(id -u) && echo {}";
-    let output = env.run_sh(&format!("$titan map --cluster c.toml -s '{script}' ::: locked")).assert_exit_code(0);
-    assert_eq!(output.stdout_text(), "locked\n");
+    // The host has a private /tmp, because the agents of other tests lock the shared socket directory too.
+    let login = env.write("login", format!("{}; exec sh", private_tmp_script(&env)));
+    env.write_cluster(format!(
+        "[[host]]\nname = 'alpha'\ncommand = ['unshare', '--mount', '--map-root-user', 'sh', '{}']\n",
+        login.display()
+    ));
+    // Like systemd-tmpfiles, the task tries to lock a directory and its parents. Only a conflict counts as a lock.
+    let probe = env.write(
+        "probe.sh",
+        "for dir in $PWD /tmp/titan-meet-$(id -u) $HOME; do
+             until test $dir = /; do
+                 flock --nonblock --conflict-exit-code 75 $dir true
+                 case $? in 0) dir=$(dirname $dir);; 75) echo locked; continue 2;; *) exit 1;; esac
+             done
+             echo free
+         done",
+    );
+    let output = env.run_titan(&format!("map --cluster c.toml --no-stage-check -n0 sh {} ::: 1", probe.display()));
+    assert_eq!(output.assert_exit_code(0).stdout_text(), "locked\nlocked\nfree\n");
 }
 
 #[test]
@@ -102,7 +118,11 @@ fn clean_spares_a_cache_that_another_host_is_using() {
     }
     let env = TestEnv::new();
     // The idle host shares only the home directory: it sees neither the busy host's processes nor its other caches.
-    let login = env.write("login", "for dir in /var/tmp /dev/shm; do mount -t tmpfs none $dir; done; exec sh");
+    let private_tmp = private_tmp_script(&env);
+    let login = env.write(
+        "login",
+        format!("{private_tmp}; for dir in /var/tmp /dev/shm; do mount -t tmpfs none $dir; done; exec sh"),
+    );
     env.write_cluster(format!(
         "[[host]]\nname = 'busy'\ncommand = ['sh']\n[[host]]\nname = 'idle'\ncommand = ['unshare', '{}', 'sh', '{}']\n",
         isolation.join("', '"),
@@ -114,8 +134,14 @@ fn clean_spares_a_cache_that_another_host_is_using() {
     let list_cache = || env.run_sh("find ~/.cache/titan -type f | sort").stdout_text();
     let cached_files = list_cache();
     assert!(!cached_files.is_empty());
-    env.run_titan("clean --cluster c.toml --hosts idle");
+    let clean_idle_host = || env.run_titan("clean --cluster c.toml --hosts idle");
+    let report = clean_idle_host().assert_exit_code(1).stdout_text();
+    assert!(report.contains("idle: cache not removed: a batch is running on this host"), "{report}");
     assert_eq!(list_cache(), cached_files);
     env.unblock_tasks();
     titan.wait().assert_exit_code(0);
+    // Only the batch has protected the cache: the same command now removes it.
+    env.wait_for_cleanup();
+    clean_idle_host().assert_exit_code(0);
+    assert_eq!(list_cache(), "");
 }
