@@ -46,15 +46,6 @@ fn termination_signals_cancel_batch_and_clean_up() {
 }
 
 #[test]
-fn normal_exit_leaves_no_leftovers() {
-    let Some(cluster) = start_cluster(2) else { return };
-    cluster.render(&ClusterFileBuilder::with_hosts(&HOSTS, NO_FAULTS)).assert_render_succeeded();
-    cluster.assert_no_leftovers(CLEANUP_TIMEOUT);
-    // Titan must also have stopped its ssh processes on the client.
-    assert!(cluster.testbed.client().processes().is_empty());
-}
-
-#[test]
 fn signal_during_host_startup_exits_promptly() {
     let Some(cluster) = start_cluster_with([HostSpec::new("alpha"), HostSpec::new("hole").powered_off()]) else {
         return;

@@ -1,17 +1,16 @@
-//! Tests that a render completes and cleans up when a host, its network or its agent fails midway.
+//! Tests of what the fault matrix does not check: an sshd that refuses connections for good, the error after all hosts
+//! are lost, and late results from a thawed agent.
 //!
-//! A host that misses its heartbeats becomes `unhealthy`. Once titan considers the host's agent lost, the host's state
-//! changes to `restarting`. `BLOCK_UNTIL_FINISH` holds each render midway until the test calls `finish`.
+//! A host that misses its heartbeats becomes `unhealthy`. `BLOCK_UNTIL_FINISH` holds a render midway until the test
+//! calls `finish`.
 
 use super::{EXIT_NO_USABLE_HOSTS, start_cluster};
 use std::time::Duration;
 use titan_tests::test_cluster::{
     BLOCK_UNTIL_FINISH, BatchProcessOutput, CLEANUP_TIMEOUT, ClusterFileBuilder, SHORT_LEASE,
 };
-use titan_tests::testbed::{self, Signal, wait_until};
 
 const TWO_HOSTS: [&str; 2] = ["alpha", "beta"];
-const THREE_HOSTS: [&str; 3] = ["alpha", "beta", "gamma"];
 /// Suffix of the agent's command line that identifies the agent among a host's processes.
 const AGENT_COMMAND_SUFFIX: &str = " watched";
 /// Time limit for a disconnected host to clean up. It includes the lease, because cleanup starts only when the lease
@@ -26,73 +25,6 @@ fn has_reassigned_tile(output: &BatchProcessOutput, host: &str) -> bool {
         .tasks_started_on(host)
         .iter()
         .any(|task| !completed_on_host.contains(task) && output.events.start_count(*task) > 1)
-}
-
-#[test]
-fn partitioned_host_is_lost_and_its_tiles_are_reassigned() {
-    let Some(cluster) = start_cluster(3) else { return };
-    let mut process =
-        cluster.spawn_render(&ClusterFileBuilder::with_hosts(&THREE_HOSTS, BLOCK_UNTIL_FINISH).short_lease());
-    process.wait_until_midway(&THREE_HOSTS);
-    cluster.testbed.host("beta").partition();
-    process.wait_for_events("beta is UNHEALTHY", |events| events.host_was_in_state("beta", "unhealthy"));
-    let running_on_beta = process.events().tasks_running_on("beta");
-    process.wait_for_events("beta is lost", |events| events.host_was_in_state("beta", "restarting"));
-    let output = process.finish();
-    output.assert_render_succeeded();
-    assert!(!running_on_beta.is_empty() && has_reassigned_tile(&output, "beta"), "{}", output.events);
-    let states = output.events.host_states("beta");
-    assert_eq!(states[..3], ["healthy", "unhealthy", "restarting"], "{}", output.events);
-    assert!(output.summary["retries"].as_u64() > Some(0), "{}", output.summary);
-
-    cluster.testbed.host("beta").heal_partition();
-    cluster.assert_no_leftovers(LEASE_CLEANUP_TIMEOUT);
-}
-
-#[test]
-fn host_resumes_after_brief_partition() {
-    let Some(cluster) = start_cluster(2) else { return };
-    let cluster_file = ClusterFileBuilder::with_hosts(&TWO_HOSTS, BLOCK_UNTIL_FINISH).short_health_timeout();
-    let mut process = cluster.spawn_render(&cluster_file);
-    process.wait_until_midway(&TWO_HOSTS);
-    cluster.testbed.host("beta").partition();
-    process.wait_for_events("beta is UNHEALTHY", |events| events.host_was_in_state("beta", "unhealthy"));
-    let completed_before = process.events().tasks_completed_on("beta").len();
-    cluster.testbed.host("beta").heal_partition();
-    cluster.unblock_tasks(&["beta"]);
-    // beta has two slots, so more than two further completions show that it is receiving new tiles.
-    process.wait_for_events("beta completes more tiles", |events| {
-        events.tasks_completed_on("beta").len() > completed_before + 2
-    });
-    let output = process.finish();
-    output.assert_render_succeeded();
-    assert_eq!(output.host_summary("beta")["state"], "healthy", "{}", output.events);
-    cluster.assert_no_leftovers(LEASE_CLEANUP_TIMEOUT);
-}
-
-#[test]
-fn killed_agent_is_restarted() {
-    let Some(cluster) = start_cluster(2) else { return };
-    let mut process = cluster.spawn_render(&ClusterFileBuilder::with_hosts(&TWO_HOSTS, BLOCK_UNTIL_FINISH));
-    process.wait_until_midway(&TWO_HOSTS);
-    let completed_before = process.events().tasks_completed_on("beta").len();
-    assert_eq!(
-        cluster.testbed.host("beta").kill_matching(AGENT_COMMAND_SUFFIX).len(),
-        1,
-        "each host should run one agent"
-    );
-    process.wait_for_events("beta is lost", |events| events.host_was_in_state("beta", "restarting"));
-    cluster.unblock_tasks(&["beta"]);
-    // beta has two slots, so more than two further completions show that it is receiving new tiles.
-    process.wait_for_events("beta completes more tiles", |events| {
-        events.tasks_completed_on("beta").len() > completed_before + 2
-    });
-    let output = process.finish();
-    output.assert_render_succeeded();
-    assert_eq!(output.events.host_states("beta"), ["healthy", "restarting", "healthy"], "{}", output.events);
-    assert_eq!(output.host_summary("beta")["state"], "healthy", "{}", output.summary);
-    assert!(output.summary["retries"].as_u64() > Some(0), "{}", output.summary);
-    cluster.assert_no_leftovers(CLEANUP_TIMEOUT);
 }
 
 #[test]
@@ -140,23 +72,6 @@ fn thawed_agent_causes_no_duplicate_completions() {
 }
 
 #[test]
-fn stale_agent_exits_when_thawed() {
-    let Some(cluster) = start_cluster(2) else { return };
-    let mut process =
-        cluster.spawn_render(&ClusterFileBuilder::with_hosts(&TWO_HOSTS, BLOCK_UNTIL_FINISH).short_lease());
-    process.wait_until_midway(&TWO_HOSTS);
-    let host = cluster.testbed.host("beta");
-    let frozen_pid = host.freeze_matching(AGENT_COMMAND_SUFFIX)[0].pid;
-    process.wait_for_events("beta is lost", |events| events.host_was_in_state("beta", "restarting"));
-    process.wait_for_events("a new agent is running on beta", |events| events.is_healthy("beta"));
-    // Thaw the old agent. The leftover check below fails unless that agent exits.
-    host.exec(&format!("kill -{} {frozen_pid}", Signal::CONT.as_raw()));
-    let output = process.finish();
-    output.assert_render_succeeded();
-    cluster.assert_no_leftovers(LEASE_CLEANUP_TIMEOUT);
-}
-
-#[test]
 fn losing_all_hosts_fails_with_one_error_per_host() {
     let Some(cluster) = start_cluster(2) else { return };
     let mut process = cluster.spawn_render(
@@ -180,24 +95,5 @@ fn losing_all_hosts_fails_with_one_error_per_host() {
         assert!(lines.len() == 1 && lines[0].contains(reason), "{host_errors}");
     }
     assert_eq!(output.summary["exit_code"], EXIT_NO_USABLE_HOSTS, "{}", output.summary);
-    cluster.assert_no_leftovers(CLEANUP_TIMEOUT);
-}
-
-#[test]
-fn batch_finishes_after_client_is_suspended_past_lease() {
-    let Some(cluster) = start_cluster(2) else { return };
-    let mut process =
-        cluster.spawn_render(&ClusterFileBuilder::with_hosts(&TWO_HOSTS, BLOCK_UNTIL_FINISH).short_lease());
-    process.wait_until_midway(&TWO_HOSTS);
-    // Stopping titan simulates a suspended laptop. The agents exit when their leases expire.
-    process.send_signal(Signal::STOP);
-    let host_process_count = || cluster.testbed.hosts().iter().flat_map(testbed::TestHost::processes).count();
-    wait_until(LEASE_CLEANUP_TIMEOUT, "the agents have exited", || host_process_count() == 0);
-    process.send_signal(Signal::CONT);
-    let output = process.finish();
-    output.assert_render_succeeded();
-    for host in TWO_HOSTS {
-        assert!(output.events.host_was_in_state(host, "restarting"), "{}", output.events);
-    }
     cluster.assert_no_leftovers(CLEANUP_TIMEOUT);
 }
