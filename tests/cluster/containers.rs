@@ -162,7 +162,9 @@ fn task_container_is_removed_on_interrupt_cancel_or_kill() {
     let env = TestEnv::new();
     let _process = spawn_container_task(&podman, &env, &[]);
     let container_id = podman.run_podman(&["ps", "--quiet"]);
-    env.agent_pids().into_iter().for_each(|pid| send_signal(pid, Signal::KILL));
+    for pid in env.agent_pids() {
+        send_signal(pid, Signal::KILL);
+    }
     // Titan retries the task in a new container, so check only for the original container.
     let is_removed = || !podman.run_podman(&["ps", "--all", "--quiet"]).contains(&container_id);
     wait_until(WAIT_TIMEOUT, "the watcher has removed the container", is_removed);

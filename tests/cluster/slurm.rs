@@ -177,7 +177,10 @@ fn tasks_use_allocated_resources_and_survive_node_loss() {
 
 #[test]
 fn synced_project_runs_in_venv_and_supports_fetch() {
-    let Some(wheel_dir) = numpy_wheel_dir().filter(|_| require_programs(&["uv"])) else { return };
+    let Some(wheel_dir) = numpy_wheel_dir() else { return };
+    if !require_programs(&["uv"]) {
+        return;
+    }
     let Some(slurm) = SlurmCluster::start(2) else { return };
     let env = slurm.env();
     env.write("requirements.txt", "numpy\n");

@@ -70,7 +70,9 @@ fn simulate_reboot(env: &TestEnv) {
         let processes = env.processes();
         // Suspend all processes first, so that none can react to the death of another.
         for signal in [Signal::STOP, Signal::KILL] {
-            processes.iter().for_each(|(pid, _)| send_signal(*pid, signal));
+            for (pid, _) in &processes {
+                send_signal(*pid, signal);
+            }
         }
         processes.is_empty()
     });
@@ -84,7 +86,9 @@ fn assert_cleaned_up(env: &TestEnv) {
 
 #[track_caller]
 fn assert_outputs_downloaded(env: &TestEnv) {
-    (1..=TASK_COUNT).for_each(|task| assert_eq!(env.read_text(&format!("{task}.txt")), format!("file {task}\n")));
+    for task in 1..=TASK_COUNT {
+        assert_eq!(env.read_text(&format!("{task}.txt")), format!("file {task}\n"));
+    }
 }
 
 #[test]

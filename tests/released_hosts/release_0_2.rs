@@ -50,6 +50,8 @@ fn status_reports_missing_old_executable() {
     assert!(status.to_string().contains("no longer in the host's agent cache"), "{status}");
     assert_eq!(status["tasks"]["completed"], 2);
     // Without the daemons' directories, the hosts have no record of the batch.
-    daemon_dirs(&env).iter().for_each(|directory| fs::remove_dir_all(directory).unwrap());
+    for directory in &daemon_dirs(&env) {
+        fs::remove_dir_all(directory).unwrap();
+    }
     assert!(env.run_titan("status").stdout_text().contains("no longer exists on its hosts"));
 }

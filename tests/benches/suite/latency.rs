@@ -136,7 +136,9 @@ fn time_interrupt() -> Duration {
 fn time_second_interrupt() -> Duration {
     let env = TestEnv::new();
     let mut titan = start_long_tasks(&env);
-    env.agent_pids().into_iter().for_each(|pid| send_signal(pid, Signal::STOP));
+    for pid in env.agent_pids() {
+        send_signal(pid, Signal::STOP);
+    }
     titan.send_signal(Signal::INT);
     titan.wait_for_stderr("stopping");
     interrupt_and_time_exit(titan)

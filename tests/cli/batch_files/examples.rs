@@ -120,7 +120,9 @@ fn minimize_example_converges_to_minimum() {
 fn service_examples_are_valid() {
     let env = env_with_examples();
     // Create the input files that the batch files refer to.
-    ["README.md", "LICENSE-MIT"].iter().for_each(|name| drop(env.write(name, "a page\n")));
+    for name in ["README.md", "LICENSE-MIT"] {
+        env.write(name, "a page\n");
+    }
     // Only validate the files here. The SSH tests run the examples if the required servers are installed.
     for name in ["database.toml", "queue.toml"] {
         env.run_titan(&format!("batch --check {name}")).assert_exit_code(0);

@@ -83,7 +83,9 @@ fn batch_with_many_jobs_has_short_status_and_resumes() {
     // 100 jobs wait for the job `first`, which blocks until the file `go` exists. The job `last` waits for all of them.
     append_job(&mut batch_file, "first", "echo first; until test -e go; do sleep 0.05; done", &[]);
     let part_names: Vec<String> = (0..100).map(|i| format!("part{i}")).collect();
-    part_names.iter().for_each(|name| append_job(&mut batch_file, name, "echo part", &["first"]));
+    for name in &part_names {
+        append_job(&mut batch_file, name, "echo part", &["first"]);
+    }
     append_job(&mut batch_file, "last", "echo last", &part_names.iter().map(String::as_str).collect::<Vec<_>>());
     env.write("b.toml", batch_file);
     let mut process = TestProcess::spawn(&mut env.titan_command("batch -v b.toml"));

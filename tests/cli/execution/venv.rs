@@ -193,7 +193,10 @@ fn setup_py_project_gets_dependencies_and_generated_modules() {
 #[test]
 #[ignore = "slow; .ci/full runs it"]
 fn extension_module_is_rebuilt_only_when_source_changes() {
-    let Some(env) = env_with_setuptools().filter(|_| require_programs(&["gcc"])) else { return };
+    let Some(env) = env_with_setuptools() else { return };
+    if !require_programs(&["gcc"]) {
+        return;
+    }
     let extension = "ext_modules=[Extension('app.fast', ['fast.c'])]";
     env.write("setup.py", format!("from setuptools import *\nsetup(name='app', packages=['app'], {extension})"));
     env.write(".gitignore", "*.so\n");

@@ -149,7 +149,9 @@ fn checkpoint_that_never_stops_changing_is_saved() {
     let titan = spawn_titan(&env, &format!("$titan map {options} -s '{script}' ::: 1"));
     let saved_checkpoints = || env.run_sh("find .. -path '*/batches/*/checkpoints/*' -size +0 ! -name '.*'").stdout;
     wait_until(WAIT_TIMEOUT, "a checkpoint is saved", || !saved_checkpoints().is_empty());
-    env.agent_pids().into_iter().for_each(|pid| send_signal(pid, Signal::KILL));
+    for pid in env.agent_pids() {
+        send_signal(pid, Signal::KILL);
+    }
     titan.wait().assert_exit_code(0);
     assert_eq!(read_stdout(&env), "progress\n");
 }
@@ -161,7 +163,9 @@ fn restart_without_checkpoint_is_reported_as_a_repetition() {
     let script = blocking_task_script(&env, 0);
     let titan = spawn_titan(&env, &format!("$titan map --cluster c.toml --checkpoint state -s '{script}' ::: 1"));
     wait_for_task_counts(&env, 0, 1);
-    env.agent_pids().into_iter().for_each(|pid| send_signal(pid, Signal::KILL));
+    for pid in env.agent_pids() {
+        send_signal(pid, Signal::KILL);
+    }
     wait_until(WAIT_TIMEOUT, "the task has started again", || task_start_counts(&env).get("1") == Some(&2));
     env.unblock_tasks();
     titan
@@ -179,10 +183,14 @@ fn interruption_names_the_host_that_could_not_be_stopped() {
     let mut titan = spawn_titan(&env, &format!("$titan map --cluster c.toml -s '{script}' ::: 1"));
     wait_for_task_counts(&env, 0, 1);
     let agent_pids = env.agent_pids();
-    agent_pids.iter().for_each(|pid| send_signal(*pid, Signal::STOP));
+    for pid in &agent_pids {
+        send_signal(*pid, Signal::STOP);
+    }
     titan.send_signal(Signal::INT);
     let output = titan.wait();
-    agent_pids.iter().for_each(|pid| send_signal(*pid, Signal::CONT));
+    for pid in &agent_pids {
+        send_signal(*pid, Signal::CONT);
+    }
     output.assert_stderr_contains("cannot reach alpha").assert_stderr_contains("lease expires, in at most ");
 }
 

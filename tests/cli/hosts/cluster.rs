@@ -197,8 +197,9 @@ fn killed_agent_on_command_host_is_restarted() {
     env.write_cluster("[[host]]\nname = \"box\"\ncommand = [\"sh\"]\n");
     let process = env
         .spawn_titan_with_faults(&env.blocking_fault("0.."), &format!("{SMALL_RENDER} -v --cluster c.toml -o out.png"));
-    let agent_pids = env.agent_pids().into_iter();
-    agent_pids.for_each(|pid| titan_tests::test_env::process::send_signal(pid, rustix::process::Signal::KILL));
+    for pid in env.agent_pids() {
+        titan_tests::test_env::process::send_signal(pid, rustix::process::Signal::KILL);
+    }
     env.unblock_tasks();
     process
         .wait()

@@ -211,12 +211,16 @@ fn squatted_socket_directory_is_never_used() {
 #[test]
 fn agent_reports_when_no_socket_directory_is_safe() {
     let Some(user) = OtherUserEnv::create(54_403) else { return };
-    user.socket_dirs().iter().for_each(|dir| squat_path(SquatKind::ForeignDirectory, dir));
+    for dir in &user.socket_dirs() {
+        squat_path(SquatKind::ForeignDirectory, dir);
+    }
     let mut titan = TestProcess::spawn(user.titan_command("map -v sh -c").args(["sleep 60", ":::", "1"]));
     titan.wait_for_stderr(" started on ");
     // Kill the agent, so that titan shows the warning that the agent printed.
     let agent_pids = user.env.agent_pids();
-    agent_pids.iter().for_each(|pid| send_signal(*pid, Signal::KILL));
+    for pid in &agent_pids {
+        send_signal(*pid, Signal::KILL);
+    }
     titan.wait_for_stderr("check whether another user owns the titan-meet-UID directory");
 }
 

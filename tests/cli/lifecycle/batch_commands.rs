@@ -223,7 +223,10 @@ fn truncated_or_corrupt_journal_resumes_correctly_or_is_rejected() {
         let _ = fs::remove_file(journal_path.with_file_name("journal.length"));
         // Undo the previous resume: remove the file that marks the batch as finished, and the tasks' outputs.
         let _ = fs::remove_file(journal_path.with_file_name("ended"));
-        (1..=5).for_each(|number| drop(fs::remove_file(env.path(&format!("{number}.txt")))));
+        for number in 1..=5 {
+            // The previous resume may have been rejected before it wrote the file.
+            let _ = fs::remove_file(env.path(&format!("{number}.txt")));
+        }
         let output = env.run_sh("$titan resume");
         // Titan must finish the batch, find nothing to resume, or report that it cannot resume the batch.
         match output.exit_code {

@@ -189,9 +189,9 @@ fn failed_tasks_can_be_retried(mode: ManagerMode) {
         });
     };
     wait_for_failed_count(&map, 2);
-    map.foreground_process
-        .iter()
-        .for_each(|process| wait_until(WAIT_TIMEOUT, "task 1 is printed", || !process.stdout().is_empty()));
+    if let Some(process) = &map.foreground_process {
+        wait_until(WAIT_TIMEOUT, "task 1 is printed", || !process.stdout().is_empty());
+    }
     map.env.run_titan("retry map 2").assert_exit_code(2).assert_stderr_contains("task 2 has not failed");
     map.env.write("fixed", "");
     map.env.run_titan("retry map 3").assert_exit_code(0);

@@ -68,11 +68,15 @@ fn status_without_quorum_reports_missing_hosts_and_task_counts() {
     let survivor = THREE_HOSTS.into_iter().find(|host| *host != leader).unwrap();
     let missing_hosts: Vec<&str> = THREE_HOSTS.into_iter().filter(|host| *host != survivor).collect();
     let frozen_pids: Vec<u32> = missing_hosts.iter().flat_map(|host| daemon_pids(&env, host, "serve")).collect();
-    frozen_pids.iter().for_each(|pid| send_signal(*pid, Signal::STOP));
+    for pid in &frozen_pids {
+        send_signal(*pid, Signal::STOP);
+    }
     let status =
         wait_for_status(&env, "there is no quorum", |status| status["quorum"] == false && status["leader"].is_null());
     let status_text = env.run_titan("status").stdout_text();
-    frozen_pids.iter().for_each(|pid| send_signal(*pid, Signal::CONT));
+    for pid in &frozen_pids {
+        send_signal(*pid, Signal::CONT);
+    }
 
     assert_eq!(status["unreachable_managers"], json!(missing_hosts), "{status}");
     assert_eq!((&status["tasks"]["completed"], &status["tasks"]["total"]), (&json!(3), &json!(9)), "{status}");
@@ -102,14 +106,20 @@ fn failover_preserves_per_host_counts_without_attach_warning() {
     // the leader.
     let old_leader = wait_for_leader(&env);
     let frozen_pids = daemon_pids(&env, &old_leader, "supervise");
-    frozen_pids.iter().for_each(|pid| send_signal(*pid, Signal::STOP));
-    daemon_pids(&env, &old_leader, "serve").iter().for_each(|pid| send_signal(*pid, Signal::KILL));
+    for pid in &frozen_pids {
+        send_signal(*pid, Signal::STOP);
+    }
+    for pid in daemon_pids(&env, &old_leader, "serve") {
+        send_signal(pid, Signal::KILL);
+    }
     let status = wait_for_status(&env, "the new leader reports the old leader's host as away", |status| {
         let is_away = |worker: &Value| worker["host"] == old_leader && worker["state"] == "away";
         status["workers"].as_array().is_some_and(|workers| workers.iter().any(is_away))
     });
     env.unblock_tasks();
-    frozen_pids.iter().for_each(|pid| send_signal(*pid, Signal::CONT));
+    for pid in &frozen_pids {
+        send_signal(*pid, Signal::CONT);
+    }
 
     // The new leader must still attribute the three completed tasks to their hosts.
     let completed_counts =

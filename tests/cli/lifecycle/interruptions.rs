@@ -69,10 +69,14 @@ fn second_signal_exits_without_waiting_for_agents() {
     // would wait for the full hour of `--kill-after`.
     let mut process =
         TestProcess::spawn(&mut env.titan_command("map -v --local 2 -j1 --kill-after 1h sleep ::: 1000 1000"));
-    ["started on local-1", "started on local-2"].into_iter().for_each(|text| process.wait_for_stderr(text));
+    for text in ["started on local-1", "started on local-2"] {
+        process.wait_for_stderr(text);
+    }
     let agent_pids = env.agent_pids();
     assert_eq!(agent_pids.len(), 2);
-    agent_pids.iter().for_each(|pid| send_signal(*pid, Signal::STOP));
+    for pid in &agent_pids {
+        send_signal(*pid, Signal::STOP);
+    }
     process.send_signal(Signal::INT);
     process.wait_for_stderr("stopping; press Ctrl-C again to stop immediately");
     process.send_signal(Signal::TERM);
@@ -80,7 +84,9 @@ fn second_signal_exits_without_waiting_for_agents() {
     assert!([130, 143].contains(&output.exit_code), "{output:?}");
     assert!(output.last_stderr_line().starts_with("interrupted: "), "{}", output.stderr);
     // Let the agents continue, so that they can notice that titan has exited, and clean up.
-    agent_pids.iter().for_each(|pid| send_signal(*pid, Signal::CONT));
+    for pid in &agent_pids {
+        send_signal(*pid, Signal::CONT);
+    }
     env.wait_for_cleanup();
 }
 
@@ -126,7 +132,9 @@ fn killed_agent_is_restarted_and_image_is_unchanged() {
         env.spawn_titan_with_faults(&env.blocking_fault("0.."), &format!("{SMALL_RENDER} -o out.png --local 2 -j 2"));
     // Wait until both slots of both agents are busy, then kill the agents.
     process.wait_for_stderr_count(4, " started on ");
-    env.agent_pids().into_iter().for_each(|pid| send_signal(pid, Signal::KILL));
+    for pid in env.agent_pids() {
+        send_signal(pid, Signal::KILL);
+    }
     process.wait_for_stderr_count(2, "restarting the agent");
     env.unblock_tasks();
     process.wait().assert_exit_code(0).assert_stderr_count(2, "restarting the agent");
@@ -189,7 +197,9 @@ fn lease_expiry_kills_tasks_even_if_agent_is_suspended() {
         // Titan, the agent and the agent's two helpers are four processes, so a fifth belongs to the task.
         wait_until(WAIT_TIMEOUT, "the task runs", || env.processes().len() >= 5);
         if let Some(signal) = agent_signal {
-            env.agent_pids().into_iter().for_each(|pid| send_signal(pid, signal));
+            for pid in env.agent_pids() {
+                send_signal(pid, signal);
+            }
         }
         process.send_signal(Signal::KILL);
         drop(process.wait());
@@ -220,7 +230,9 @@ fn concurrent_runs_with_same_output_write_valid_image() {
     let processes =
         [1, 2].map(|_| env.spawn_titan_with_faults(&env.blocking_fault("0.."), &format!("{SMALL_RENDER} -o out.png")));
     env.unblock_tasks();
-    processes.into_iter().for_each(|process| drop(process.wait().assert_exit_code(0)));
+    for process in processes {
+        process.wait().assert_exit_code(0);
+    }
     assert_eq!(read_png(&env.path("out.png")).dimensions(), (64, 64));
     env.wait_for_cleanup();
 }

@@ -188,7 +188,9 @@ fn power_off(env: &TestEnv, host: &str) {
     };
     // Stop all processes first, so that none of them reacts to the end of another.
     for signal in [Signal::STOP, Signal::STOP, Signal::KILL] {
-        env.processes().into_iter().map(|(pid, _)| pid).filter(is_on_host).for_each(|pid| send_signal(pid, signal));
+        for pid in env.processes().into_iter().map(|(pid, _)| pid).filter(is_on_host) {
+            send_signal(pid, signal);
+        }
     }
 }
 

@@ -23,9 +23,10 @@ pub(super) fn copy_dir(source: &Path, destination: &Path) {
     fs::create_dir_all(destination).unwrap();
     for entry in fs::read_dir(source).unwrap().map(Result::unwrap) {
         let destination = destination.join(entry.file_name());
-        match entry.file_type().unwrap().is_dir() {
-            true => copy_dir(&entry.path(), &destination),
-            false => drop(fs::copy(entry.path(), destination).unwrap()),
+        if entry.file_type().unwrap().is_dir() {
+            copy_dir(&entry.path(), &destination);
+        } else {
+            fs::copy(entry.path(), destination).unwrap();
         }
     }
 }

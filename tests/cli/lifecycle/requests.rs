@@ -146,7 +146,9 @@ fn abandoned_requests_to_suspended_leader_have_no_effect() {
     wait_for_started_tasks(&env, 1);
     // The leader is the host that schedules the detached batch. `serve` is the role of its daemon process.
     let leader_pids = daemon_pids(&env, &wait_for_leader(&env), "serve");
-    leader_pids.iter().for_each(|pid| send_signal(*pid, Signal::STOP));
+    for pid in &leader_pids {
+        send_signal(*pid, Signal::STOP);
+    }
     // Read-only commands also report that the hosts are not responding.
     for args in ["status", "status -f", "logs map", "batches"] {
         let mut client = TestProcess::spawn(&mut env.titan_command(args));
@@ -157,7 +159,9 @@ fn abandoned_requests_to_suspended_leader_have_no_effect() {
     abandon_requests(&env, &["add map 7", "cancel map", "host add map beta"]);
     // This client is still waiting when the leader continues, so only its request takes effect.
     let waiting_client = spawn_unanswered_client(&env, "add map 2");
-    leader_pids.iter().for_each(|pid| send_signal(*pid, Signal::CONT));
+    for pid in &leader_pids {
+        send_signal(*pid, Signal::CONT);
+    }
     waiting_client.wait().assert_exit_code(0);
     env.unblock_tasks();
     assert_eq!(env.run_titan("attach").assert_exit_code(0).stdout_text(), "1\n2\n");

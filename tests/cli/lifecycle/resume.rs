@@ -56,7 +56,11 @@ fn each_task_runs_once_despite_repeated_kills() {
     let wait_script = format!("until test -e {}/{{}}; do sleep 0.01; done", env.path("allow").display());
     let script = format!("echo {{}} >>{}; {wait_script}; echo out {{}}; echo {{}} > {{}}.txt", run_log_path.display());
     let map_script = format!("$titan map -v -k -j2 -o '{{}}.txt' -s '{script}' ::: {}", values.join(" "));
-    let unblock_up_to = |count: usize| (1..=count).for_each(|task| drop(env.write(&format!("allow/{task}"), "")));
+    let unblock_up_to = |count: usize| {
+        for task in 1..=count {
+            env.write(&format!("allow/{task}"), "");
+        }
+    };
     let mut titan = spawn_titan(&env, &map_script);
     for round in 1..=10 {
         // Vary the moment of the kill: while titan connects, adopts running attempts, or receives results.

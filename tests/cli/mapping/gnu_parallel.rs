@@ -76,7 +76,9 @@ fn sorted_lines(text: &str) -> Vec<String> {
 #[test]
 fn guide_has_enough_examples_and_only_known_tags() {
     let mut counts_by_tag: BTreeMap<String, usize> = BTreeMap::new();
-    parse_examples().into_iter().for_each(|example| *counts_by_tag.entry(example.tag).or_default() += 1);
+    for example in parse_examples() {
+        *counts_by_tag.entry(example.tag).or_default() += 1;
+    }
     assert!(counts_by_tag.values().sum::<usize>() >= MIN_EXAMPLE_COUNT, "{counts_by_tag:?}");
     assert!(counts_by_tag.keys().all(|tag| ["same", "lines", "titan"].contains(&tag.as_str())), "{counts_by_tag:?}");
 }

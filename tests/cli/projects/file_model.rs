@@ -1076,9 +1076,10 @@ fn retry_command_warns_that_tasks_miss_local_edits() {
         // Task 1 fails. Task 2 keeps the batch running until the file `go` exists.
         env.write("task.sh", "test $1 = 2 && until test -e $P/go; do sleep 0.05; done");
         let map_command = "$titan map --cluster c.toml --env P=$PWD --sync";
-        let command_line = match is_detached {
-            true => format!("{map_command} --detach sh task.sh ::: 1 2 && exec $titan attach"),
-            false => format!("exec {map_command} sh task.sh ::: 1 2"),
+        let command_line = if is_detached {
+            format!("{map_command} --detach sh task.sh ::: 1 2 && exec $titan attach")
+        } else {
+            format!("exec {map_command} sh task.sh ::: 1 2")
         };
         let process = TestProcess::spawn(&mut env.sh_command(&command_line));
         wait_for_status(&env, "task 1 has failed", |status| status["tasks"]["failed"] == 1);

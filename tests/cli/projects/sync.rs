@@ -306,7 +306,9 @@ fn reports_checkpoint_venv_and_ignore_file_mistakes() {
 #[test]
 fn project_with_many_files_is_uploaded_intact() {
     let env = env_with_project();
-    (0..600).for_each(|number| drop(env.write(&format!("data/{}/{number}", number % 7), number.to_string())));
+    for number in 0..600 {
+        env.write(&format!("data/{}/{number}", number % 7), number.to_string());
+    }
     let checksum_script = "cksum data/*/*";
     assert_eq!(
         env.run_sh(&format!("$titan map --cluster c.toml -n0 --sync -s '{checksum_script}' ::: 1"))

@@ -375,7 +375,9 @@ fn check_final_phases(example: &'static Example) {
             trial.wait_and_check(Running);
             match last_phase {
                 Finished => trial.env.unblock_tasks(),
-                _ => drop(trial.spawn(&format!("cancel {}", latest_batch_id(&trial.env))).wait().assert_exit_code(0)),
+                _ => {
+                    trial.spawn(&format!("cancel {}", latest_batch_id(&trial.env))).wait().assert_exit_code(0);
+                }
             }
             trial.wait_and_check(last_phase);
             if options.contains("--detach") {

@@ -31,7 +31,9 @@ fn logs_managers_fetches_logs_from_every_replica() {
     assert!(logs.contains("leader") && THREE_HOSTS.iter().all(|host| logs.contains(host)), "{logs}");
     let json_logs = env.run_titan("logs map --managers --json").assert_exit_code(0).json_lines();
     assert_eq!(json_logs.len(), THREE_HOSTS.len());
-    json_logs.iter().for_each(|json_log| JsonContract::load().assert_conforms(json_log));
+    for json_log in &json_logs {
+        JsonContract::load().assert_conforms(json_log);
+    }
     env.unblock_tasks();
     assert_each_ran_once(&env, 1, &env.run_titan("attach").assert_exit_code(0).stdout_text());
 }

@@ -302,7 +302,9 @@ fn map_task_results_match_schema() {
     assert_eq!((&second["state"], &second["exit"], &second["seq"]), (&"FAILED".into(), &1.into(), &2.into()));
     assert_eq!((&second["stderr"], &summary["type"]), (&"e1\n".into(), &"summary".into()));
     let missing_program_objects = env.run_titan("map --json no-such-program ::: a").assert_exit_code(1).json_lines();
-    objects.iter().chain(&missing_program_objects).for_each(|object| JsonContract::load().assert_conforms(object));
+    for object in objects.iter().chain(&missing_program_objects) {
+        JsonContract::load().assert_conforms(object);
+    }
 }
 
 #[test]
@@ -311,7 +313,9 @@ fn output_of_batch_management_commands_matches_schema() {
     let env = TestEnv::new();
     let run_and_validate = |args: &str| {
         let objects = env.run_titan(args).assert_exit_code(0).json_lines();
-        objects.iter().for_each(|object| schema.assert_conforms(object));
+        for object in &objects {
+            schema.assert_conforms(object);
+        }
         objects
     };
     // Start a batch in which task 1 completes, task 2 fails, and task 3 runs until it is interrupted. The commands
@@ -381,7 +385,9 @@ fn service_output_matches_schema() {
     process.send_signal(Signal::INT);
     let output = process.wait().assert_exit_code(130);
     let events = output.stderr.lines().filter(|line| line.starts_with('{'));
-    events.for_each(|line| schema.assert_conforms(&serde_json::from_str(line).expect(line)));
+    for line in events {
+        schema.assert_conforms(&serde_json::from_str(line).expect(line));
+    }
 }
 
 #[test]

@@ -112,7 +112,9 @@ fn timeline_includes_lost_and_stopped_attempts() {
     titan.wait_for_stderr("task 2 started on ");
     wait_until(WAIT_TIMEOUT, "task 1 has completed", || env.path("1.txt").exists());
     // The first attempt of task 2 is lost with its agent, and Ctrl-C stops the second.
-    env.agent_pids().into_iter().for_each(|pid| send_signal(pid, Signal::KILL));
+    for pid in env.agent_pids() {
+        send_signal(pid, Signal::KILL);
+    }
     wait_until(WAIT_TIMEOUT, "task 2 has restarted", || task_start_counts(&env).get("2") == Some(&2));
     titan.send_signal(Signal::INT);
     titan.wait().assert_exit_code(130);

@@ -150,9 +150,13 @@ fn redact_durations(text: &str) -> String {
     let redact_line = |line: &str| {
         let prefix_and_separator =
             [" tasks in ", " task in "].iter().find_map(|separator| Some((line.split_once(separator)?.0, separator)));
-        let prefix_and_separator = prefix_and_separator.filter(|_| line.starts_with("map: "));
-        prefix_and_separator
-            .map_or_else(|| format!("{line}\n"), |(prefix, separator)| format!("{prefix}{separator}… s\n"))
+        if line.starts_with("map: ")
+            && let Some((prefix, separator)) = prefix_and_separator
+        {
+            format!("{prefix}{separator}… s\n")
+        } else {
+            format!("{line}\n")
+        }
     };
     text.lines().map(redact_line).collect()
 }

@@ -32,8 +32,12 @@ impl<'scope, 'env> FaultInjector<'scope, 'env> {
         self.outages.extend(self.healers.remove(host.name()).map(join_healer));
         let start = now();
         match fault {
-            HostFault::KillDaemon => drop(host.signal_matching(SERVE_PATTERN, Signal::KILL)),
-            HostFault::FreezeDaemon => drop(host.freeze_matching(SERVE_PATTERN)),
+            HostFault::KillDaemon => {
+                host.signal_matching(SERVE_PATTERN, Signal::KILL);
+            }
+            HostFault::FreezeDaemon => {
+                host.freeze_matching(SERVE_PATTERN);
+            }
             HostFault::Partition => host.partition(),
             HostFault::PowerOff => host.power_off(),
             HostFault::FillDisk => host.fill_state_disk(),
@@ -43,7 +47,9 @@ impl<'scope, 'env> FaultInjector<'scope, 'env> {
             match fault {
                 // Nothing to heal: the daemon's supervisor process restarts the daemon.
                 HostFault::KillDaemon => {}
-                HostFault::FreezeDaemon => drop(host.thaw_matching(SERVE_PATTERN)),
+                HostFault::FreezeDaemon => {
+                    host.thaw_matching(SERVE_PATTERN);
+                }
                 HostFault::Partition => host.heal_partition(),
                 HostFault::PowerOff => host.power_on(),
                 HostFault::FillDisk => host.free_state_disk(),

@@ -52,7 +52,9 @@ pub(super) fn run_schedule(schedule: &ChaosSchedule, agent_cache: &AgentCache) -
     }));
     let failure_summary = match result {
         Ok(violations) if violations.is_empty() => {
-            cluster.testbed.hosts().iter().for_each(|host| agent_cache.save(host));
+            for host in cluster.testbed.hosts() {
+                agent_cache.save(host);
+            }
             return Ok(());
         }
         Ok(violations) => format!("violations: {violations:?}"),
@@ -73,9 +75,13 @@ pub(super) fn run_schedule(schedule: &ChaosSchedule, agent_cache: &AgentCache) -
 
 fn create_cluster(state_disk_kind: StateDiskKind, agent_cache: &AgentCache) -> TestCluster {
     let testbed = Testbed::with_hosts(MANAGER_HOSTS.into_iter().chain([WORKER_HOST]).map(HostSpec::new));
-    testbed.hosts().iter().for_each(|host| agent_cache.install(host));
+    for host in testbed.hosts() {
+        agent_cache.install(host);
+    }
     if state_disk_kind == StateDiskKind::SmallTmpfs {
-        MANAGER_HOSTS.iter().for_each(|host| testbed.host(host).mount_state_disk());
+        for host in MANAGER_HOSTS {
+            testbed.host(host).mount_state_disk();
+        }
     }
     tasks::create_event_files(&testbed);
     TestCluster::with_testbed(testbed)

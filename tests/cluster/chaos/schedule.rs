@@ -157,15 +157,17 @@ impl ChaosSchedule {
             ChaosStep { finished_task_threshold: index * tasks_per_step + offset, action }
         };
         let steps = actions.iter().copied().enumerate().map(to_step).collect();
-        let input_mode = match actions.contains(&ChaosAction::AddLastTask) {
-            true => InputMode::Values,
-            false => rng.pick(&[InputMode::Values, InputMode::FileChunks, InputMode::PipeChunks]),
+        let input_mode = if actions.contains(&ChaosAction::AddLastTask) {
+            InputMode::Values
+        } else {
+            rng.pick(&[InputMode::Values, InputMode::FileChunks, InputMode::PipeChunks])
         };
         // A host must become unhealthy before it can be declared dead. That rules out `OutputFileMode::Declared`, whose
         // runs use a long health timeout.
-        let output_file_mode = match actions.contains(&ChaosAction::DeclareWorkerDead) {
-            true => rng.pick(&[OutputFileMode::None, OutputFileMode::Synced]),
-            false => rng.pick(&[OutputFileMode::None, OutputFileMode::Declared, OutputFileMode::Synced]),
+        let output_file_mode = if actions.contains(&ChaosAction::DeclareWorkerDead) {
+            rng.pick(&[OutputFileMode::None, OutputFileMode::Synced])
+        } else {
+            rng.pick(&[OutputFileMode::None, OutputFileMode::Declared, OutputFileMode::Synced])
         };
         Self { task_durations, starts_detached, state_disk_kind, input_mode, output_file_mode, steps }
     }
@@ -231,7 +233,13 @@ fn random_control_actions(rng: &mut SeededRng) -> Vec<ChaosAction> {
     let pauses = [None, Some(drained_host)].map(|host| ChaosAction::Pause(host, pause_duration));
     let other_actions =
         [set_slots, ChaosAction::CancelTask, worker_action, ChaosAction::AddLastTask, ChaosAction::RetryFirstTask];
-    pauses.into_iter().chain(other_actions).filter(|_| rng.percent_chance(40)).collect()
+    let mut actions = Vec::new();
+    for action in pauses.into_iter().chain(other_actions) {
+        if rng.percent_chance(40) {
+            actions.push(action);
+        }
+    }
+    actions
 }
 
 fn random_read_only_action(rng: &mut SeededRng) -> ChaosAction {

@@ -55,18 +55,16 @@ pub(super) fn task_script(schedule: &ChaosSchedule) -> String {
 
 /// Allows the tasks numbered up to `limit` to finish.
 pub(super) fn set_finish_limit(testbed: &Testbed, limit: usize) {
-    testbed
-        .hosts()
-        .iter()
-        .for_each(|host| fs::write(host.etc_ssh_dir().join(FINISH_LIMIT_FILE), format!("{limit}\n")).unwrap());
+    for host in testbed.hosts() {
+        fs::write(host.etc_ssh_dir().join(FINISH_LIMIT_FILE), format!("{limit}\n")).unwrap();
+    }
 }
 
 /// Creates [`FIRST_TASK_MAY_SUCCEED_FILE`] on each host.
 pub(super) fn allow_first_task_to_succeed(testbed: &Testbed) {
-    testbed
-        .hosts()
-        .iter()
-        .for_each(|host| fs::write(host.etc_ssh_dir().join(FIRST_TASK_MAY_SUCCEED_FILE), "").unwrap());
+    for host in testbed.hosts() {
+        fs::write(host.etc_ssh_dir().join(FIRST_TASK_MAY_SUCCEED_FILE), "").unwrap();
+    }
 }
 
 /// Reads the events from all hosts, sorted by time.

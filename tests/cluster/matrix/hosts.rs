@@ -13,7 +13,7 @@ use titan_tests::fault_case::batch::TEST_FILES_DIR;
 use titan_tests::fault_case::fault_run::create_test_files_dir;
 use titan_tests::fault_case::{ExpectedRecovery, FaultCase, FaultRun, TestWorkload, TimeoutProfile, version};
 use titan_tests::test_cluster::{BatchProcess, ClusterFileBuilder, TestCluster};
-use titan_tests::testbed::{HomeKind, HostSpec, TestHost, Testbed};
+use titan_tests::testbed::{HomeKind, HostSpec, Testbed};
 
 use super::EXIT_NO_WORKERS;
 
@@ -60,7 +60,9 @@ fn all_hosts_powered_off_then_resumed_on_one() -> FaultCase {
         recovery: ExpectedRecovery::NewAttempt,
         affected_hosts: &["alpha", "beta"],
         ..FaultCase::new(|run| {
-            run.cluster.testbed.hosts().iter().for_each(TestHost::power_off);
+            for host in run.cluster.testbed.hosts() {
+                host.power_off();
+            }
             run.wait_for_titan_exit(EXIT_NO_WORKERS);
             run.host("alpha").power_on();
             create_test_files_dir(run.host("alpha"));
@@ -77,7 +79,9 @@ fn all_hosts_powered_off_while_titan_waits_for_one() -> FaultCase {
         affected_hosts: &["alpha", "beta"],
         extra_args: &["--wait-for-hosts", "10m"],
         ..FaultCase::new(|run| {
-            run.cluster.testbed.hosts().iter().for_each(TestHost::power_off);
+            for host in run.cluster.testbed.hosts() {
+                host.power_off();
+            }
             run.titan().wait_for_events("titan is waiting for hosts", |events| {
                 events.messages().contains("no host is available; waiting up to ")
             });
@@ -121,7 +125,9 @@ fn all_ssh_sessions_killed_with_shared_home() -> FaultCase {
         create_testbed: testbed_with_shared_home,
         affected_hosts: &THREE_HOSTS,
         ..FaultCase::new(|run| {
-            run.cluster.testbed.hosts().iter().for_each(TestHost::kill_ssh_sessions);
+            for host in run.cluster.testbed.hosts() {
+                host.kill_ssh_sessions();
+            }
         })
     }
 }

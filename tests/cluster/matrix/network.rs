@@ -261,10 +261,14 @@ fn corrupted_frame_from_host() -> FaultCase {
 /// Simulates suspending the client: titan and its `ssh` processes are frozen, and all hosts are unreachable.
 fn suspend_client(run: &mut FaultRun) {
     run.cluster.testbed.client().signal_matching("ssh", Signal::STOP);
-    run.cluster.testbed.hosts().iter().for_each(TestHost::partition);
+    for host in run.cluster.testbed.hosts() {
+        host.partition();
+    }
     run.titan().send_signal(Signal::STOP);
     run.hold_fault_for(Duration::from_secs(12));
-    run.cluster.testbed.hosts().iter().for_each(TestHost::heal_partition);
+    for host in run.cluster.testbed.hosts() {
+        host.heal_partition();
+    }
     run.cluster.testbed.client().signal_matching("ssh", Signal::CONT);
     run.titan().send_signal(Signal::CONT);
     run.restart_recovery_timer();

@@ -70,7 +70,7 @@ impl<'a> DetachedBatch<'a> {
         // from a single attempt.
         let script = &format!("echo {{}} >>~/ran; echo {{}} $$; {blocking_step}; echo {{}} $$");
         let timeout_args = [&SHORT_TIMEOUT_ARGS[..], &["--lease", lease]].concat();
-        let args: Vec<&str> = match workload {
+        let mut args: Vec<&str> = match workload {
             Workload::Commands => [&["map"], &options[..], &timeout_args, &["-s", script, ":::"]].concat(),
             Workload::Image => {
                 [&reference_image::RENDER_ARGS[..], &options, &timeout_args, &["-o", image_path.to_str().unwrap()]]
@@ -78,8 +78,10 @@ impl<'a> DetachedBatch<'a> {
             }
         };
         // Only `titan map` takes values.
-        let values = values.iter().map(String::as_str).filter(|_| matches!(workload, Workload::Commands));
-        run_titan(cluster, &args.into_iter().chain(values).collect::<Vec<_>>()).assert_exit_code(0);
+        if matches!(workload, Workload::Commands) {
+            args.extend(values.iter().map(String::as_str));
+        }
+        run_titan(cluster, &args).assert_exit_code(0);
         assert!(cluster.testbed.client().processes().is_empty(), "a process is still running on the client");
         Self { cluster, workload, image_path }
     }
@@ -198,7 +200,9 @@ fn assert_waits_for_quorum(workload: Workload) {
     // With both followers partitioned, the leader loses its quorum.
     cluster.testbed.host(follower_names[1]).partition();
     cluster.wait_for_status("there is no quorum", |status| status["quorum"] == false);
-    follower_names.iter().for_each(|manager| cluster.testbed.host(manager).heal_partition());
+    for manager in &follower_names {
+        cluster.testbed.host(manager).heal_partition();
+    }
     batch.finish_and_verify();
     cluster.assert_no_leftovers(SIGKILL_CLEANUP_TIMEOUT);
 }

@@ -64,7 +64,9 @@ fn thawed_agent_causes_no_duplicate_completions() {
     host.thaw_matching(AGENT_COMMAND_SUFFIX);
     process.wait_for_events("beta is healthy again", |events| events.is_healthy("beta"));
     // Unblock the last tile. `assert_render_succeeded` checks that each tile completed exactly once.
-    cluster.testbed.hosts().iter().for_each(|host| std::fs::write(host.etc_ssh_dir().join("last"), "").unwrap());
+    for host in cluster.testbed.hosts() {
+        std::fs::write(host.etc_ssh_dir().join("last"), "").unwrap();
+    }
     let output = process.finish();
     output.assert_render_succeeded();
     assert!(has_reassigned_tile(&output, "beta"), "{}", output.events);

@@ -53,15 +53,16 @@ impl SweepProject {
     /// Starts the cluster, creates the project, and runs the sweep directly to record the expected results. Returns
     /// `None` if the test is skipped.
     fn new() -> Option<Self> {
-        let wheel_dir = numpy_wheel_dir().filter(|_| require_programs(&["uv", "git"]))?;
+        let wheel_dir = numpy_wheel_dir()?;
+        if !require_programs(&["uv", "git"]) {
+            return None;
+        }
         // A fake `nvidia-smi` on each host's `PATH` makes titan detect GPUs.
         let cluster =
             start_cluster_with(HOSTS.map(|name| HostSpec::new(name).home_file("bin/nvidia-smi", NVIDIA_SMI)))?;
-        cluster
-            .testbed
-            .hosts()
-            .iter()
-            .for_each(|host| assert!(host.exec_as_worker("chmod +x bin/nvidia-smi").status.success()));
+        for host in cluster.testbed.hosts() {
+            assert!(host.exec_as_worker("chmod +x bin/nvidia-smi").status.success());
+        }
         let path_setting = "env = { PATH = '/home/worker/bin:/usr/bin:/bin' }";
         let host_tables = HOSTS.map(|name| format!("[[host]]\nssh = '{name}'\nslots = 1\n{path_setting}\n")).concat();
         cluster.write("cluster.toml", &(ClusterFileBuilder::new().short_lease().to_toml() + &host_tables));
@@ -113,7 +114,9 @@ impl SweepProject {
     /// Spawns the sweep, and waits until a task is blocked on each host.
     fn spawn_blocked_sweep(&self, options: &str) -> TestProcess {
         let hosts = self.cluster.testbed.hosts();
-        hosts.iter().for_each(|host| assert!(host.exec_as_worker("touch hold").status.success()));
+        for host in hosts {
+            assert!(host.exec_as_worker("touch hold").status.success());
+        }
         let process = TestProcess::spawn(&mut self.map_command(options));
         // A blocked task writes to `hold`, which makes the file non-empty.
         wait_until(WAIT_TIMEOUT, "a task is blocked on each host", || {
@@ -178,7 +181,9 @@ fn sweep_survives_host_loss() {
 fn task_resumes_from_periodic_checkpoint_on_another_host() {
     let Some(project) = SweepProject::new() else { return };
     let mut process = project.spawn_blocked_sweep("-v --checkpoint half.npy --checkpoint-interval 200ms");
-    (1..=3).for_each(|task| process.wait_for_stderr(&format!("task {task}: checkpoint saved")));
+    for task in 1..=3 {
+        process.wait_for_stderr(&format!("task {task}: checkpoint saved"));
+    }
     project.power_off_beta_and_unblock_others();
     assert_eq!(process.wait().assert_exit_code(0).stdout_text(), "resumed\n");
     assert_eq!(project.result_hashes(), project.expected_hashes);

@@ -29,7 +29,9 @@ const RECOVERY_TIMEOUT: Duration = Duration::from_secs(20);
 /// blocked until [`finish_batch`], because a finished batch would no longer have a leader.
 fn start_cluster_with_blocked_batch() -> Option<TestCluster> {
     let testbed = start_testbed(HOSTS.len())?;
-    testbed.hosts().iter().for_each(TestHost::mount_state_disk);
+    for host in testbed.hosts() {
+        host.mount_state_disk();
+    }
     let cluster = TestCluster::with_testbed(testbed);
     let cluster_path =
         cluster.write_cluster_file(&ClusterFileBuilder::with_hosts(&HOSTS, NO_FAULTS).short_health_timeout());
@@ -74,14 +76,18 @@ fn wait_until_all_replicas_rejoined(cluster: &TestCluster) {
 /// Unblocks the last task, and asserts that every task ran once and succeeded.
 #[track_caller]
 fn finish_batch(cluster: &TestCluster) {
-    cluster.testbed.hosts().iter().for_each(|host| fs::write(host.etc_ssh_dir().join("last"), "").unwrap());
+    for host in cluster.testbed.hosts() {
+        fs::write(host.etc_ssh_dir().join("last"), "").unwrap();
+    }
     assert_eq!(
         run_titan(cluster, &["attach"]).assert_exit_code(0).stdout_text().lines().count(),
         TASK_COUNT * LINES_PER_TASK
     );
     assert_eq!(task_start_count(cluster), TASK_COUNT);
     // Delete the records of task starts, so that they do not count as leftovers.
-    cluster.testbed.hosts().iter().for_each(|host| fs::remove_file(host.home_source().join("ran")).unwrap());
+    for host in cluster.testbed.hosts() {
+        fs::remove_file(host.home_source().join("ran")).unwrap();
+    }
     cluster.assert_no_leftovers(SIGKILL_CLEANUP_TIMEOUT);
 }
 
@@ -102,12 +108,16 @@ fn leader_with_full_disk_steps_down_without_failing_tasks() {
 fn followers_rejoin_after_disk_space_is_freed() {
     let Some(cluster) = start_cluster_with_blocked_batch() else { return };
     let followers = find_followers(&cluster);
-    followers.iter().for_each(|host| host.fill_state_disk());
+    for host in &followers {
+        host.fill_state_disk();
+    }
     // The unblocked tasks produce results that the followers cannot store.
     cluster.unblock_tasks(&HOSTS);
     poll_until(MAX_FULL_DISK_DURATION, || cluster.batch_status()["quorum"] == false);
     assert!(task_start_count(&cluster) < TASK_COUNT, "the batch continued without a quorum");
-    followers.iter().for_each(|host| host.free_state_disk());
+    for host in &followers {
+        host.free_state_disk();
+    }
     wait_until(RECOVERY_TIMEOUT, "all tasks have started", || task_start_count(&cluster) >= TASK_COUNT);
     wait_until_all_replicas_rejoined(&cluster);
     finish_batch(&cluster);
@@ -117,10 +127,14 @@ fn followers_rejoin_after_disk_space_is_freed() {
 fn batch_resumes_after_partition_heals() {
     let Some(cluster) = start_cluster_with_blocked_batch() else { return };
     let followers = find_followers(&cluster);
-    followers.iter().for_each(|host| host.partition());
+    for host in &followers {
+        host.partition();
+    }
     cluster.wait_for_status("there is no quorum", |status| status["quorum"] == false);
     cluster.unblock_tasks(&HOSTS);
-    followers.iter().for_each(|host| host.heal_partition());
+    for host in &followers {
+        host.heal_partition();
+    }
     // Do not run titan during this wait, because a titan command could restart the daemons.
     wait_until(RECOVERY_TIMEOUT, "all tasks have started", || task_start_count(&cluster) >= TASK_COUNT);
     wait_until_only_last_task_remains(&cluster);

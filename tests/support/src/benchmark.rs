@@ -69,7 +69,13 @@ mod tests {
             }
             2 * comparison.high_count() > comparison.samples.len()
         };
-        (0..1000).filter(|_| reports_regression()).count()
+        let mut count = 0;
+        for _ in 0..1000 {
+            if reports_regression() {
+                count += 1;
+            }
+        }
+        count
     }
 
     #[test]

@@ -43,7 +43,10 @@ impl Sandbox {
             && require_programs(&["findmnt", "ip", "nsenter"])
             && require_unshare(&UNSHARE_ARGS, "true")
             && require(install_dir.is_some(), &format!("${CONTAINERS_ENV_VAR}/{required_program} (.ci/full install)"));
-        let install_dir = install_dir.filter(|_| can_run)?;
+        if !can_run {
+            return None;
+        }
+        let install_dir = install_dir?;
         let permit = BudgetPermit::acquire(budget_units);
         let mut state_dir =
             tempfile::Builder::new().prefix("engine-").tempdir().expect("failed to create a temporary directory");

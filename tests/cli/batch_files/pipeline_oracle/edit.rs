@@ -117,7 +117,10 @@ fn edit_command(rng: &mut SeededRng, project: &mut Project) -> String {
 
 pub(super) fn toggle_temporary(rng: &mut SeededRng, project: &mut Project) -> Option<String> {
     let index = random_index(rng, &project.jobs);
-    project.consumers(project.jobs[index].name).next().filter(|_| project.failure.is_none())?;
+    let has_consumer = project.consumers(project.jobs[index].name).next().is_some();
+    if !has_consumer || project.failure.is_some() {
+        return None;
+    }
     let job = &mut project.jobs[index];
     job.is_temporary ^= true;
     Some(format!("set temporary = {} for {}", job.is_temporary, job.name))

@@ -113,9 +113,9 @@ impl FileModelChecker<'_> {
         };
         let mut tree_differences =
             [difference(&expected, &run.final_project), difference(&run.final_project, &expected)];
-        tree_differences
-            .iter_mut()
-            .for_each(|tree| tree.retain(|path, _| !self.was_edited_locally(path) && !is_reported_deletion(path)));
+        for tree in &mut tree_differences {
+            tree.retain(|path, _| !self.was_edited_locally(path) && !is_reported_deletion(path));
+        }
         self.check_case("equal trees", tree_differences.iter().all(FileTree::is_empty), &tree_differences)
     }
 

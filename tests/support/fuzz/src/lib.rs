@@ -110,7 +110,11 @@ mod tests {
 
     #[test]
     fn memory_limit_applies_to_peak_usage() {
-        with_memory_limit(1_000, || (0..10).for_each(|_| drop(black_box(vec![0_u8; 1_000]))));
+        with_memory_limit(1_000, || {
+            for _ in 0..10 {
+                drop(black_box(vec![0_u8; 1_000]));
+            }
+        });
     }
 
     #[test]

@@ -48,8 +48,12 @@ fn mutate_once(bytes: &mut Vec<u8>) {
     let end = (offset + draw::below(CHUNK_LENGTH_LIMIT)).min(bytes.len());
     match draw::below(8) {
         0 => bytes.truncate(offset),
-        1 => drop(bytes.drain(offset..end)),
-        2 => drop(bytes.splice(offset..offset, draw::bytes(CHUNK_LENGTH_LIMIT))),
+        1 => {
+            bytes.drain(offset..end);
+        }
+        2 => {
+            bytes.splice(offset..offset, draw::bytes(CHUNK_LENGTH_LIMIT));
+        }
         3 => {
             let chunk = bytes[offset..end].to_vec();
             let destination = draw::below(bytes.len() + 1);

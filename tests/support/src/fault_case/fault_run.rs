@@ -79,7 +79,9 @@ impl FaultRun {
             event_history: String::new(),
             titan_process_count: 0,
         };
-        run.running_hosts().iter().for_each(|host| create_test_files_dir(host));
+        for host in run.running_hosts() {
+            create_test_files_dir(host);
+        }
         run.spawn_titan(&args);
         run
     }
@@ -262,7 +264,9 @@ impl FaultRun {
             _ if self.fault.recovery_time.is_some() => {}
             ExpectedRecovery::SameAttempt => {
                 // Keep the other hosts blocked, so that they cannot take over the affected hosts' tasks.
-                self.case.affected_hosts.iter().for_each(|host| unblock_tasks_on(self.host(host)));
+                for host in self.case.affected_hosts {
+                    unblock_tasks_on(self.host(host));
+                }
                 self.wait_for_original_attempts();
             }
             ExpectedRecovery::NewAttempt => self.wait_for_retries(),
@@ -314,9 +318,12 @@ impl FaultRun {
         // New attempts need free slots. Keep the affected hosts blocked while their original attempts could still
         // complete the tasks.
         let is_resumed = self.titan_process_count > 1;
-        match is_resumed {
-            true => self.unblock_tasks(),
-            false => self.unaffected_hosts().for_each(unblock_tasks_on),
+        if is_resumed {
+            self.unblock_tasks();
+        } else {
+            for host in self.unaffected_hosts() {
+                unblock_tasks_on(host);
+            }
         }
         let tasks = self.affected_tasks();
         // A resumed titan process does not report the start of the original attempt.

@@ -96,7 +96,10 @@ impl TestCluster {
         let mut command = self.titan_command(reference_image::RENDER_ARGS);
         command.args(host_args).arg("-o").arg(&image_path);
         let gate_files: Vec<PathBuf> = self.testbed.hosts().iter().map(gate_path).collect();
-        gate_files.iter().for_each(|file| drop(fs::remove_file(file)));
+        for file in &gate_files {
+            // The file exists only if an earlier render has finished.
+            let _ = fs::remove_file(file);
+        }
         BatchProcess::spawn(command, image_path).with_gate_files(gate_files)
     }
 

@@ -66,7 +66,9 @@ impl Drop for TestEnv {
         }
         // Kill all remaining processes. The agents of a killed titan would otherwise keep waiting for it to reconnect,
         // and slow down later tests.
-        self.processes().into_iter().for_each(|(pid, _)| process::send_signal(pid, Signal::KILL));
+        for (pid, _) in self.processes() {
+            process::send_signal(pid, Signal::KILL);
+        }
     }
 }
 
@@ -343,8 +345,8 @@ fn batch_leftovers(batch_dir: &Path) -> Vec<String> {
         return vec![relative_path("")];
     }
     // The file `ended` marks a finished batch. An unfinished batch also keeps the files that it needs to resume.
-    let allowed_names: &[&str] = match batch_dir.join("ended").exists() {
-        true => &[
+    let allowed_names: &[&str] = if batch_dir.join("ended").exists() {
+        &[
             "lock",
             "journal",
             "journal.length",
@@ -376,8 +378,9 @@ fn batch_leftovers(batch_dir: &Path) -> Vec<String> {
             "printed",
             "said",
             "printed-elsewhere",
-        ],
-        false => &[
+        ]
+    } else {
+        &[
             "lock",
             "unfetched.json",
             "output-read.json",
@@ -412,7 +415,7 @@ fn batch_leftovers(batch_dir: &Path) -> Vec<String> {
             "input.part",
             "journal.unsure",
             "requests",
-        ],
+        ]
     };
     let entries = fs::read_dir(batch_dir).into_iter().flatten().flatten();
     let names = entries.map(|entry| entry.file_name().to_string_lossy().into_owned());

@@ -120,7 +120,9 @@ pub fn wait_for_leader(env: &TestEnv) -> String {
 pub fn kill_leader(env: &TestEnv) {
     let killed_pids = daemon_pids(env, &wait_for_leader(env), "serve");
     assert!(!killed_pids.is_empty(), "the leader has no daemon: {:?}", env.processes());
-    killed_pids.iter().for_each(|pid| send_signal(*pid, Signal::KILL));
+    for pid in &killed_pids {
+        send_signal(*pid, Signal::KILL);
+    }
     wait_for_status(env, "there is a new leader", |status| {
         let pids = status["leader"].as_str().map(|host| daemon_pids(env, host, "serve"));
         pids.is_some_and(|pids| pids.iter().any(|pid| !killed_pids.contains(pid)))

@@ -178,7 +178,9 @@ impl Drop for LoopbackSshd {
         poll_until(WAIT_TIMEOUT, || {
             let sessions = if self.is_running() { processes::descendants_of(self.sshd_pid) } else { Vec::new() };
             let other_processes = self.processes();
-            sessions.iter().chain(&other_processes).for_each(|process| processes::send_signal(process, Signal::KILL));
+            for process in sessions.iter().chain(&other_processes) {
+                processes::send_signal(process, Signal::KILL);
+            }
             sessions.is_empty() && other_processes.is_empty()
         });
         self.keepalive_pipe = None;

@@ -125,8 +125,12 @@ impl Testbed {
     /// Boots all hosts concurrently, except those that start powered off.
     fn boot(&self) {
         let powered_hosts = || self.hosts.iter().filter(|host| host.is_powered_at_start());
-        powered_hosts().for_each(TestHost::start_boot);
-        powered_hosts().for_each(TestHost::finish_boot);
+        for host in powered_hosts() {
+            host.start_boot();
+        }
+        for host in powered_hosts() {
+            host.finish_boot();
+        }
     }
 
     /// Returns all hosts in the order of their specs.
@@ -186,6 +190,8 @@ impl Drop for Testbed {
         }
         self.dir.preserve_on_failure();
         // Signal all hosts first, so that they shut down concurrently. Dropping each host then waits for it.
-        self.hosts.iter().for_each(TestHost::request_shutdown);
+        for host in &self.hosts {
+            host.request_shutdown();
+        }
     }
 }
