@@ -45,10 +45,11 @@ fn every_relative_link_has_a_target() {
 }
 
 #[test]
-fn readme_links_to_every_page() {
-    let targets = link_targets(&read_prose(&Path::new(REPOSITORY).join("README.md")));
+fn index_links_to_every_page() {
+    let targets = link_targets(&read_prose(&Path::new(REPOSITORY).join("docs/README.md")));
+    let is_unlisted = |page: &str| page != "README.md" && !targets.iter().any(|target| target == page);
     let unlisted: Vec<String> =
-        page_paths().into_iter().filter(|page| page != "README.md" && !targets.contains(page)).collect();
+        page_paths().into_iter().filter(|page| page.strip_prefix("docs/").is_some_and(is_unlisted)).collect();
     assert!(unlisted.is_empty(), "{unlisted:?}");
 }
 
