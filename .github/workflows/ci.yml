@@ -19,6 +19,10 @@ jobs:
       - uses: actions/checkout@v7
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - run: .ci/run
+      - uses: actions/upload-artifact@v7
+        with:
+          name: site
+          path: target/site
       - if: failure() || cancelled()
         uses: actions/upload-artifact@v7
         with:
