@@ -185,12 +185,18 @@ mod tests {
         assert_eq!(backoff_limit(&estimator), Some(6));
         estimator.update_backoff(SLOTS, Some(shortage_while_running(0)));
         assert_eq!(backoff_limit(&estimator), Some(1));
-        (0..ESTIMATES_PER_INCREASE).for_each(|_| estimator.update_backoff(SLOTS, None));
+        for _ in 0..ESTIMATES_PER_INCREASE {
+            estimator.update_backoff(SLOTS, None);
+        }
         assert_eq!(backoff_limit(&estimator), Some(2));
-        (0..ESTIMATES_PER_INCREASE * 6).for_each(|_| estimator.update_backoff(SLOTS, None));
+        for _ in 0..ESTIMATES_PER_INCREASE * 6 {
+            estimator.update_backoff(SLOTS, None);
+        }
         assert_eq!(backoff_limit(&estimator), None);
         estimator.update_backoff(MANY_SLOTS, Some(shortage_while_running(3)));
-        (0..ESTIMATES_PER_INCREASE * 22).for_each(|_| estimator.update_backoff(MANY_SLOTS, None));
+        for _ in 0..ESTIMATES_PER_INCREASE * 22 {
+            estimator.update_backoff(MANY_SLOTS, None);
+        }
         assert_eq!(backoff_limit(&estimator), None, "a host with many slots recovers quickly");
     }
 }

@@ -213,7 +213,9 @@ impl Agent {
                 effects.push(AgentEffect::Send(message));
             }
             AgentEvent::AttemptFinished { attempt, completion } => {
-                self.drain.iter_mut().for_each(|drain| drain.progressed_at = now);
+                if let Some(drain) = &mut self.drain {
+                    drain.progressed_at = now;
+                }
                 self.on_finished(attempt, completion, effects);
             }
             AgentEvent::CapacityMeasured { capacity: measured_capacity, reason } => {

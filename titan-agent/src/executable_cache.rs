@@ -123,7 +123,9 @@ mod tests {
         let minute = Duration::from_mins(1);
         // The current agent is kept although it is the oldest.
         create_file(&agent_name(0), minute * 90);
-        (1..9).for_each(|number| create_file(&agent_name(number), minute * number as u32));
+        for number in 1..9 {
+            create_file(&agent_name(number), minute * number as u32);
+        }
         create_file(".agent-host-1", minute * 59);
         create_file(".agent-host-2", minute * 61);
         create_file("agent-of-somebody", minute * 1000);

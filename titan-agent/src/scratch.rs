@@ -252,7 +252,9 @@ impl ScratchDirs {
             if private_dir::is_private(scratch_dir) {
                 retain_unfinished(scratch_dir, &parents, &self.evictor);
             }
-            parents.iter().for_each(|parent| force_remove(parent));
+            for parent in parents.iter() {
+                force_remove(parent);
+            }
             force_remove(scratch_dir);
         }
     }

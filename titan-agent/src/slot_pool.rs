@@ -417,7 +417,9 @@ mod tests {
     fn surplus_threads_exit_when_idle() {
         let pool = new_pool(2);
         let running = [1, 2].map(|number| submit_blocking(&pool, number));
-        running.iter().for_each(|(_, started_rx)| assert!(started_rx.recv().unwrap() > 0));
+        for (_, started_rx) in running.iter() {
+            assert!(started_rx.recv().unwrap() > 0);
+        }
         pool.set_max_threads(1);
         drop(running);
         for _ in 0..10 {
@@ -425,7 +427,9 @@ mod tests {
         }
         pool.set_max_threads(2);
         let second_round = [3, 4].map(|number| submit_blocking(&pool, number));
-        second_round.iter().for_each(|(_, started_rx)| assert!(started_rx.recv().unwrap() > 0));
+        for (_, started_rx) in second_round.iter() {
+            assert!(started_rx.recv().unwrap() > 0);
+        }
     }
 
     #[test]

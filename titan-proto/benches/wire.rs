@@ -31,17 +31,21 @@ fn start_message(number: u32) -> ToAgent {
 
 #[divan::bench]
 fn encode_start_message(bencher: Bencher<'_, '_>) {
-    bencher
-        .counter(ItemsCount::new(ITEMS_PER_ITERATION))
-        .bench(|| (0..ITEMS_PER_ITERATION).for_each(|number| drop(black_box(codec::encode(&start_message(number))))));
+    bencher.counter(ItemsCount::new(ITEMS_PER_ITERATION)).bench(|| {
+        for number in 0..ITEMS_PER_ITERATION {
+            let _ = black_box(codec::encode(&start_message(number)));
+        }
+    });
 }
 
 #[divan::bench]
 fn decode_start_message(bencher: Bencher<'_, '_>) {
     let bytes = codec::encode(&start_message(7)).expect("the message is within the size limit");
-    bencher
-        .counter(ItemsCount::new(ITEMS_PER_ITERATION))
-        .bench(|| (0..ITEMS_PER_ITERATION).for_each(|_| drop(black_box(codec::decode::<ToAgent>(black_box(&bytes))))));
+    bencher.counter(ItemsCount::new(ITEMS_PER_ITERATION)).bench(|| {
+        for _ in 0..ITEMS_PER_ITERATION {
+            let _ = black_box(codec::decode::<ToAgent>(black_box(&bytes)));
+        }
+    });
 }
 
 #[divan::bench(args = PAYLOAD_SIZES)]
@@ -70,6 +74,8 @@ fn read_frames(bencher: Bencher<'_, '_>, payload_bytes: usize) {
 
 fn encode_frames(payload: &[u8]) -> Vec<u8> {
     let mut out = Vec::new();
-    (1..=ITEMS_PER_ITERATION).for_each(|number| write_frame(FrameKind::Bulk, number.into(), 0, &[payload], &mut out));
+    for number in 1..=ITEMS_PER_ITERATION {
+        write_frame(FrameKind::Bulk, number.into(), 0, &[payload], &mut out);
+    }
     out
 }

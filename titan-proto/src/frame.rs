@@ -119,7 +119,9 @@ fn write_any_frame(kind: u8, sequence: u64, ack_sequence: u64, payload_parts: &[
     out.push(kind);
     out.extend_from_slice(&sequence.to_le_bytes());
     out.extend_from_slice(&ack_sequence.to_le_bytes());
-    payload_parts.iter().for_each(|part| out.extend_from_slice(part));
+    for part in payload_parts.iter() {
+        out.extend_from_slice(part);
+    }
     let checksum = crc32fast::hash(&out[start + PREFIX_BYTES..]);
     out[start + 4..start + PREFIX_BYTES].copy_from_slice(&checksum.to_le_bytes());
 }

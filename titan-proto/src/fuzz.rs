@@ -264,7 +264,9 @@ fn decode_capture_stream() {
             for chunk in stream.chunks(chunk_size) {
                 let result = splitter.push(chunk, |channel, bytes| {
                     if channel == CaptureChannel::Entry {
-                        decoder.push(bytes).into_iter().flatten().for_each(|entry| check_entry(&entry));
+                        for entry in decoder.push(bytes).into_iter().flatten() {
+                            check_entry(&entry);
+                        }
                     }
                 });
                 if result.is_err() {

@@ -52,7 +52,9 @@ impl BlobId {
     /// Hashes the concatenation of `parts`.
     pub fn of_parts(parts: impl IntoIterator<Item = impl AsRef<[u8]>>) -> Self {
         let mut hasher = BlobHasher::default();
-        parts.into_iter().for_each(|part| hasher.update(part));
+        for part in parts {
+            hasher.update(part);
+        }
         hasher.finish()
     }
 

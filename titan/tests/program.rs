@@ -156,7 +156,9 @@ fn warnings_report_problems_with_task_files(dir: &Path) {
     let run_for_warnings = |command: Command, values: &[&'static str]| {
         let mut tasks = command.start(&Cluster::local()).unwrap();
         assert_eq!(tasks.warnings().unwrap(), [""; 0]);
-        values.iter().for_each(|value| tasks.add(*value));
+        for value in values.iter() {
+            tasks.add(*value);
+        }
         assert!(tasks.by_ref().all(|task| task.unwrap().is_completed));
         tasks.warnings().unwrap().join("\n")
     };
@@ -312,7 +314,9 @@ fn kernel_parts_can_be_added_and_cancelled(dir: &Path) {
     while parts.hosts()[0].running < slot_count {
         thread::sleep(Duration::from_millis(5));
     }
-    slow_part_ids.into_iter().for_each(|part_id| parts.cancel(part_id));
+    for part_id in slow_part_ids {
+        parts.cancel(part_id);
+    }
     let quick_part_id = parts.add(&params, first_tile_index);
     assert_eq!(parts.next().unwrap().unwrap().number, quick_part_id);
     parts.end();

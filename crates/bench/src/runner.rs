@@ -70,7 +70,7 @@ impl CommandRunner {
         let seconds = start.elapsed().as_secs_f64();
         kill_process(Pid::from_child(&child), Signal::TERM)?;
         // Keep reading stderr, or `titan` could block on a full pipe while shutting down.
-        lines.for_each(drop);
+        for _line in lines {}
         child.wait()?;
         found_match
             .then_some(seconds)

@@ -110,7 +110,9 @@ impl BlobStore {
             if PartialDirOwner::of(&subdir.path()).is_some() {
                 let is_dir_abandoned = is_abandoned(&subdir);
                 let files = fs::read_dir(subdir.path()).into_iter().flatten().flatten();
-                files.filter(is_abandoned).for_each(|file| drop(fs::remove_file(file.path())));
+                for file in files.filter(is_abandoned) {
+                    let _ = fs::remove_file(file.path());
+                }
                 if is_dir_abandoned {
                     let _ = fs::remove_dir(subdir.path());
                 }

@@ -23,7 +23,11 @@ pub fn printable_lines(text: &str) -> String {
 pub fn push_printable_str(out: &mut String, text: &str) {
     match text.bytes().all(|byte| matches!(byte, b' '..=b'~')) {
         true => out.push_str(text),
-        false => text.chars().for_each(|c| push_printable(out, c)),
+        false => {
+            for c in text.chars() {
+                push_printable(out, c);
+            }
+        }
     }
 }
 

@@ -72,13 +72,17 @@ impl ExportRequest {
     fn args(&self, extra_args: &[String]) -> Vec<String> {
         let mut options = self.view.kernel_options(self.view.iterations, self.view.palette_start.unwrap_or_default());
         let size_option = ("size", format!("{}x{}", self.size.0, self.size.1));
-        options.iter_mut().filter(|(name, _)| *name == "size").for_each(|option| *option = size_option.clone());
+        for option in options.iter_mut().filter(|(name, _)| *name == "size") {
+            *option = size_option.clone();
+        }
         let Some(seconds) = self.seconds else { return titan_run_args(extra_args, "mandelbrot", &options) };
         // `--from-count` shifts the palette to suit one view. Videos omit it, so that each point has the same color in
         // every frame.
         options.retain(|(name, _)| *name != "from-count");
         // The `zoom` kernel takes the width of its last frame as `--to`.
-        options.iter_mut().filter(|(name, _)| *name == "width").for_each(|(name, _)| *name = "to");
+        for (name, _) in options.iter_mut().filter(|(name, _)| *name == "width") {
+            *name = "to";
+        }
         options.push(("seconds", seconds.to_string()));
         titan_run_args(extra_args, "zoom", &options)
     }

@@ -61,7 +61,9 @@ impl StartupConfig {
             let scene = FractalScene::from_request(&build_plan_request(kernel_options)).map_err(usage_error)?;
             let rotation_warning =
                 scene.is_rotated().then(|| "--location: the explorer ignores the rotation".to_owned());
-            scene.notices.iter().chain(&rotation_warning).for_each(|notice| warn(notice));
+            for notice in scene.notices.iter().chain(&rotation_warning) {
+                warn(notice);
+            }
             // A location file that defines its own colors also serves as a palette.
             user_palettes.extend(scene.has_custom_colors().then(|| path.clone()));
             let iterations = scene.params.max_iterations.min(MAX_ITERATIONS);

@@ -106,6 +106,8 @@ pub fn force_remove(path: &Path) {
 pub fn make_accessible(path: &Path) {
     let is_directory = fs::symlink_metadata(path).is_ok_and(|metadata| metadata.is_dir());
     if is_directory && fs::set_permissions(path, Permissions::from_mode(0o700)).is_ok() {
-        dir_entries(path).for_each(|child| make_accessible(&child));
+        for child in dir_entries(path) {
+            make_accessible(&child);
+        }
     }
 }

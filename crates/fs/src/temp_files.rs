@@ -69,7 +69,9 @@ impl TempFileRegistry {
     pub fn remove_all(&self) {
         let mut state = lock(&self.0);
         state.is_closed = true;
-        state.paths.iter().for_each(|path| remove_path(path));
+        for path in state.paths.iter() {
+            remove_path(path);
+        }
     }
 }
 
@@ -80,7 +82,9 @@ pub fn remove_stale_temp_files(batch_dir: &Path, id: &BatchId) {
         path.is_absolute() && path.file_name().is_some_and(|name| name.to_string_lossy().contains(id.as_str()))
     };
     let paths = manifest.split(|byte| *byte == 0).map(|path| Path::new(OsStr::from_bytes(path)));
-    paths.filter(belongs_to_batch).for_each(remove_path);
+    for path in paths.filter(belongs_to_batch) {
+        remove_path(path);
+    }
 }
 
 /// Returns the temporary path to which an output is written before it is renamed to `target`.

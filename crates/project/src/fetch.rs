@@ -215,12 +215,12 @@ impl FetchRequest<'_> {
             let files = files.filter_map(|file| Some((TaskId::parse(file.file_name().to_str()?)?, file.path())));
             files.filter(|(task, _)| self.tasks.as_ref().is_none_or(|tasks| tasks.contains(task)))
         };
-        list_local_archives(checkpoints::CHECKPOINTS_DIR).for_each(|(task, path)| {
+        for (task, path) in list_local_archives(checkpoints::CHECKPOINTS_DIR) {
             inventory.sources_by_task.entry(task).or_default().checkpoint_archive = Some(path);
-        });
-        list_local_archives(UNDELIVERED_DIR).for_each(|(task, path)| {
+        }
+        for (task, path) in list_local_archives(UNDELIVERED_DIR) {
             inventory.sources_by_task.entry(task).or_default().undelivered_archive = Some(path);
-        });
+        }
         inventory
     }
 

@@ -26,7 +26,9 @@ pub(super) fn compress(params: &ImageParams, layout: TileLayout, result: &mut Ve
         result.extend((band.deflated.len() as u32).to_le_bytes());
         result.extend(band.checksum().to_le_bytes());
     }
-    bands.iter().for_each(|band| result.extend(&band.deflated));
+    for band in bands.iter() {
+        result.extend(&band.deflated);
+    }
 }
 
 /// Copies a tile's compressed bands to `writer`. If `only_band` is set, copies just the band with that index.

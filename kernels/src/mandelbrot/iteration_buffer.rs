@@ -176,9 +176,21 @@ fn read_section<'b>(bytes: &'b [u8], values: &mut [u32]) -> Option<&'b [u8]> {
     let (section, rest) = bytes.split_at_checked(values.len() * usize::from(value_size))?;
     let values = values.iter_mut();
     match value_size {
-        1 => values.zip(section).for_each(|(value, byte)| *value = u32::from(*byte)),
-        2 => values.zip(section.as_chunks().0).for_each(|(value, bytes)| *value = u16::from_le_bytes(*bytes).into()),
-        4 => values.zip(section.as_chunks().0).for_each(|(value, bytes)| *value = u32::from_le_bytes(*bytes)),
+        1 => {
+            for (value, byte) in values.zip(section) {
+                *value = u32::from(*byte);
+            }
+        }
+        2 => {
+            for (value, bytes) in values.zip(section.as_chunks().0) {
+                *value = u16::from_le_bytes(*bytes).into();
+            }
+        }
+        4 => {
+            for (value, bytes) in values.zip(section.as_chunks().0) {
+                *value = u32::from_le_bytes(*bytes);
+            }
+        }
         _ => return None,
     }
     Some(rest)
@@ -292,7 +304,9 @@ impl Colorizer {
             renderer.render_tile(0, &paint, &CancelFlag::default()).expect("coloring cannot fail or be cancelled");
         let rgb_pixels = result[HEADER_BYTES as usize..].as_chunks::<{ RGB_BYTES as usize }>().0;
         let mut rgba = vec![u8::MAX; rgb_pixels.len() * 4];
-        rgba.as_chunks_mut::<4>().0.iter_mut().zip(rgb_pixels).for_each(|(pixel, rgb)| pixel[..3].copy_from_slice(rgb));
+        for (pixel, rgb) in rgba.as_chunks_mut::<4>().0.iter_mut().zip(rgb_pixels) {
+            pixel[..3].copy_from_slice(rgb);
+        }
         rgba
     }
 }

@@ -42,7 +42,9 @@ pub(super) fn downscale_tile(
                     let offset =
                         (x.clamp(rect.left, rect.left + rect.width - 1) - rect.left) as usize * RGB_BYTES as usize;
                     // Average the squares of the sRGB values, which approximate linear light.
-                    sum.iter_mut().zip(&row[offset..]).for_each(|(sum, value)| *sum += u32::from(*value).pow(2));
+                    for (sum, value) in sum.iter_mut().zip(&row[offset..]) {
+                        *sum += u32::from(*value).pow(2);
+                    }
                 }
             }
         }

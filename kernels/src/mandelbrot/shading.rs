@@ -57,10 +57,9 @@ pub(super) fn shade(
             // Inside the set, the smooth count is infinite, so `brightness` can be NaN. That needs no special case: the
             // color there is black, and NaN casts to 0.
             let shaded = color.iter().map(|&value| (f64::from(value) * brightness + 0.5) as u8);
-            result[layout.rgb_offset(result_index) as usize..]
-                .iter_mut()
-                .zip(shaded)
-                .for_each(|(channel, value)| *channel = value);
+            for (channel, value) in result[layout.rgb_offset(result_index) as usize..].iter_mut().zip(shaded) {
+                *channel = value;
+            }
             let count_bytes = &unshaded[padded_layout.count_offset(sample_index) as usize..][..COUNT_BYTES as usize];
             count_sum += u64::from(u32::from_le_bytes(count_bytes.try_into().expect("a count is 4 bytes long")));
             if layout.has_counts {

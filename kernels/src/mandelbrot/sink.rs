@@ -267,12 +267,9 @@ impl BandReader<'_> {
                 self.results.read_at(tile, offset_of(&self.params.tile_layout(tile), first_pixel), &mut tile_data)?;
             } else {
                 let pixels = (top..bottom).flat_map(|y| (rect.left..rect.left + rect.width).map(move |x| (x, y)));
-                tile_data
-                    .as_chunks_mut()
-                    .0
-                    .iter_mut()
-                    .zip(pixels)
-                    .for_each(|(value, (x, y))| *value = placeholder(x, y));
+                for (value, (x, y)) in tile_data.as_chunks_mut().0.iter_mut().zip(pixels) {
+                    *value = placeholder(x, y);
+                }
             }
             let left_offset = rect.left as usize * BYTES;
             let destination_rows = band.chunks_exact_mut(row_bytes).skip((top - rows.start) as usize);

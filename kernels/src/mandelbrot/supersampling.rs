@@ -77,10 +77,9 @@ pub(super) fn supersample(
             let mut min_count_bytes = [u8::MAX; COUNT_BYTES as usize];
             for sample_index in sample_indices {
                 let offset = strip_layout.rgb_offset(sample_index) as usize;
-                linear_sums
-                    .iter_mut()
-                    .zip(&strip[offset..])
-                    .for_each(|(sum, value)| *sum += SRGB_TO_LINEAR[usize::from(*value)]);
+                for (sum, value) in linear_sums.iter_mut().zip(&strip[offset..]) {
+                    *sum += SRGB_TO_LINEAR[usize::from(*value)];
+                }
                 if layout.has_counts {
                     let count_bytes = strip[strip_layout.count_offset(sample_index) as usize..]
                         .first_chunk()

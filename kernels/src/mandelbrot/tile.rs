@@ -115,10 +115,9 @@ impl<'a> TilePainter<'a> {
     fn paint_chunk(&mut self, batch: PixelBatch<'_>) {
         // Colors depend on the number of iterations beyond `palette_start`.
         let mut shifted_totals = [0.0; MAX_BATCH_LEN];
-        shifted_totals
-            .iter_mut()
-            .zip(batch.total_iterations)
-            .for_each(|(shifted, total)| *shifted = total - self.palette_start);
+        for (shifted, total) in shifted_totals.iter_mut().zip(batch.total_iterations) {
+            *shifted = total - self.palette_start;
+        }
         let batch = PixelBatch { total_iterations: &shifted_totals[..batch.total_iterations.len()], ..batch };
         if !self.smooth_counts.is_empty() {
             self.store_smooth_counts(batch);

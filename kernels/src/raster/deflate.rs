@@ -303,7 +303,9 @@ mod tests {
     fn compress(blocks: &[&[u8]]) -> Vec<u8> {
         let mut out = Vec::new();
         let mut writer = SegmentWriter::new(&mut out);
-        blocks.iter().for_each(|block| writer.write_block(block));
+        for block in blocks.iter() {
+            writer.write_block(block);
+        }
         writer.finish();
         out
     }

@@ -250,7 +250,9 @@ mod tests {
         let bands: Vec<&[u8]> = rgb.chunks(size.width as usize * 3 * band_rows(size) as usize).collect();
         let mut bytes = Vec::new();
         let mut writer = PngWriter::new(&mut bytes, size).unwrap();
-        bands.chunks(bands_per_call).for_each(|group| writer.write_bands(group).unwrap());
+        for group in bands.chunks(bands_per_call) {
+            writer.write_bands(group).unwrap();
+        }
         writer.finish().unwrap();
         bytes
     }

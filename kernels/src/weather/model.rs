@@ -269,7 +269,9 @@ fn apply_fluxes(field: &mut [f64], inflow: &[f64], outflow: &[f64], dt_over_dx: 
 impl ShallowWaterModel {
     /// Resets the water to rest, with the depths given by `depth(column, row)`.
     pub(super) fn set_depths(&mut self, depth: impl Fn(usize, usize) -> f64) {
-        self.h.iter_mut().enumerate().for_each(|(cell, h)| *h = depth(cell % self.columns, cell / self.columns));
+        for (cell, h) in self.h.iter_mut().enumerate() {
+            *h = depth(cell % self.columns, cell / self.columns);
+        }
         self.hu.fill(0.0);
         self.hv.fill(0.0);
     }

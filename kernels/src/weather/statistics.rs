@@ -47,7 +47,9 @@ impl RunningStatistics {
         }
         let count = f64::from(self.field_count);
         // Convert the sums to standard deviations in place.
-        self.squared_deviations.iter_mut().for_each(|sum| *sum = (*sum / count).sqrt());
+        for sum in self.squared_deviations.iter_mut() {
+            *sum = (*sum / count).sqrt();
+        }
         (self.mean, self.squared_deviations)
     }
 }

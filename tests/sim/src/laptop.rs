@@ -31,6 +31,8 @@ impl Laptop {
         tokio::time::sleep(duration).await;
         let mut state = lock(&self.0);
         state.sleep_count -= 1;
-        state.wakers.drain(..).for_each(Waker::wake);
+        for waker in state.wakers.drain(..) {
+            waker.wake();
+        }
     }
 }

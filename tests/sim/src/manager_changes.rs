@@ -67,7 +67,9 @@ async fn apply(world: &Arc<SimWorld>, user: &Arc<SimUser>, kind: PlannedChangeKi
             world.oracle.record_disruption(RESTART_DELAY);
             kill(|| world.processes(leader, |role| matches!(role, ProcessRole::Daemon(_)))).await;
             sleep(RESTART_DELAY).await;
-            daemons.iter().for_each(|killed_daemon| drop(ensure_daemon(world, leader, &killed_daemon.name)));
+            for killed_daemon in daemons.iter() {
+                ensure_daemon(world, leader, &killed_daemon.name);
+            }
         }
         // The remaining changes attach to the batch, which requires it to be detached.
         _ if !user.is_detached() => {}

@@ -97,7 +97,9 @@ impl SimPipe {
     }
 
     fn wake(&mut self) {
-        self.read_waker.take().into_iter().chain(self.write_waker.take()).for_each(Waker::wake);
+        for waker in self.read_waker.take().into_iter().chain(self.write_waker.take()) {
+            waker.wake();
+        }
     }
 }
 
@@ -132,13 +134,17 @@ impl SimNetwork {
     /// Blocks all traffic on `routes` until [`Self::unblock`] is called. No data is lost, as with TCP retransmission.
     pub(crate) fn block(&self, routes: &[Route]) {
         let mut state = lock(&self.0);
-        routes.iter().for_each(|route| *state.blocked_routes.entry(*route).or_default() += 1);
+        for route in routes.iter() {
+            *state.blocked_routes.entry(*route).or_default() += 1;
+        }
         state.update_blocked_pipes();
     }
 
     pub(crate) fn unblock(&self, routes: &[Route]) {
         let mut state = lock(&self.0);
-        routes.iter().for_each(|route| *state.blocked_routes.entry(*route).or_default() -= 1);
+        for route in routes.iter() {
+            *state.blocked_routes.entry(*route).or_default() -= 1;
+        }
         state.blocked_routes.retain(|_, count| *count > 0);
         state.update_blocked_pipes();
     }
@@ -263,7 +269,9 @@ impl AsyncRead for SimReadHalf {
             pipe.segments.pop_front();
         }
         pipe.buffered_bytes -= length;
-        pipe.write_waker.take().into_iter().for_each(Waker::wake);
+        if let Some(waker) = pipe.write_waker.take() {
+            waker.wake();
+        }
         Poll::Ready(Ok(()))
     }
 }

@@ -95,7 +95,9 @@ impl SimProcess {
 
     fn abort(&self) {
         self.is_alive.store(false, Ordering::Relaxed);
-        lock(&self.thread_handles).drain(..).for_each(|handle| handle.abort());
+        for handle in lock(&self.thread_handles).drain(..) {
+            handle.abort();
+        }
     }
 
     pub(crate) fn name(&self) -> &str {
@@ -123,11 +125,15 @@ pub(crate) async fn kill(select_processes: impl FnOnce() -> Vec<Arc<SimProcess>>
     let hidden_disk = first_process.boot.disk.hide();
     for process in &processes {
         info!("killing {}", process.name);
-        lock(&process.thread_handles).drain(..).for_each(|handle| handle.abort());
+        for handle in lock(&process.thread_handles).drain(..) {
+            handle.abort();
+        }
     }
     wait_until_idle().await;
     drop(hidden_disk);
-    processes.iter().for_each(|process| process.abort());
+    for process in processes.iter() {
+        process.abort();
+    }
 }
 
 impl fmt::Debug for SimProcess {

@@ -178,7 +178,9 @@ fn fast_kernel_tasks_start_in_bursts() {
         payload: TaskPayload::Kernel,
     });
     let attempt_total = 5 * burst_size;
-    (3..=attempt_total).for_each(|number| assert_eq!(started_attempts(&harness.enqueue(number)), []));
+    for number in 3..=attempt_total {
+        assert_eq!(started_attempts(&harness.enqueue(number)), []);
+    }
     assert_eq!(complete_instantly(&mut harness, 1), [2]);
     assert_eq!(complete_instantly(&mut harness, 2), (3..3 + burst_size).collect::<Vec<_>>());
     let mut started_count = 2 + burst_size;
@@ -204,7 +206,9 @@ fn fast_kernel_tasks_start_in_bursts() {
     // After a slow task has raised the average run time, the slot count limits the concurrency again.
     harness.enqueue(attempt_total + 1);
     harness.complete(attempt_total + 1, 0);
-    (attempt_total + 2..=attempt_total + 200).for_each(|number| drop(harness.enqueue(number)));
+    for number in attempt_total + 2..=attempt_total + 200 {
+        harness.enqueue(number);
+    }
     assert_eq!(
         (harness.agent.running_count(), started_attempts(&harness.complete(attempt_total + 2, 0))),
         (1, vec![attempt_total + 3])

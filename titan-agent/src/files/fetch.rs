@@ -255,7 +255,9 @@ impl BlobFetcher {
         }
         let set = self.file_sets.get_mut(&set_id).expect("the file set was found above");
         if !std::mem::replace(&mut set.is_ref_counted, true) {
-            set.blobs.keys().for_each(|blob| self.downloader.retain(*blob));
+            for blob in set.blobs.keys() {
+                self.downloader.retain(*blob);
+            }
         }
         let needed_blobs = set.blobs.iter().filter(|(blob, _)| !self.single_use_files.contains_key(blob));
         let required_blobs = needed_blobs.map(|(blob, (size_bytes, _))| (*blob, *size_bytes)).collect();
@@ -378,9 +380,9 @@ impl BlobFetcher {
         let failed_sets: Vec<_> = self.missing_blobs.extract_if(.., |_, missing| missing.contains(&blob)).collect();
         for (set_id, _) in failed_sets {
             self.file_sets.entry(set_id).or_default().checked_at = None;
-            self.attempts_waiting_for(set_id)
-                .into_iter()
-                .for_each(|attempt| self.fail_attempt(attempt, outcome.clone()));
+            for attempt in self.attempts_waiting_for(set_id) {
+                self.fail_attempt(attempt, outcome.clone());
+            }
         }
     }
 

@@ -227,7 +227,9 @@ impl WorkspacePermit {
         state.idle.push((project, workspace));
         let evicted = (state.idle.len() > state.peak_permits).then(|| state.idle.remove(0));
         drop(state);
-        evicted.iter().for_each(|(_, workspace)| cache::force_remove(&workspace.path));
+        if let Some((_, workspace)) = evicted {
+            cache::force_remove(&workspace.path);
+        }
     }
 }
 

@@ -100,7 +100,9 @@ fn results_dir_name(rendezvous_name: &str) -> String {
 pub(crate) fn remove_expired() {
     let is_expired =
         |batch_dir: &PathBuf| fs::metadata(batch_dir).is_ok_and(|metadata| cache::age(&metadata) > MAX_AGE);
-    cache::subdirectory_entries(CACHE_SUBDIR).filter(is_expired).for_each(|batch_dir| cache::force_remove(&batch_dir));
+    for batch_dir in cache::subdirectory_entries(CACHE_SUBDIR).filter(is_expired) {
+        cache::force_remove(&batch_dir);
+    }
 }
 
 impl RetainedFileStore {

@@ -218,7 +218,9 @@ impl CommandExecutor {
 
     /// Cancels all attempts whose processes have not exited, because the agent exits.
     pub(crate) fn interrupt_all(&self) {
-        self.stop_handles.values().for_each(|stop_handle| stop_handle.interrupt());
+        for stop_handle in self.stop_handles.values() {
+            stop_handle.interrupt();
+        }
     }
 
     /// Stops a replica of a service gracefully.
@@ -264,7 +266,9 @@ impl CommandExecutor {
 
 impl Drop for CommandExecutor {
     fn drop(&mut self) {
-        self.stop_handles.values().for_each(|stop_handle| stop_handle.cancel());
+        for stop_handle in self.stop_handles.values() {
+            stop_handle.cancel();
+        }
     }
 }
 

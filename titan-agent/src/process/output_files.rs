@@ -62,7 +62,9 @@ pub(super) fn send(
         })
         .map_err(SendOutputsError::Failed)?
     };
-    skip_warnings.into_iter().for_each(|warning| attempt.warn(warning.to_string()));
+    for warning in skip_warnings {
+        attempt.warn(warning.to_string());
+    }
     let open_output = output_paths.iter().find(|relative_path| open_paths.is_writable(relative_path)).cloned();
     // The manager adds a reserved input path to request build caches, such as `target/`, for use by dependent tasks.
     let mut sendable_caches = match attempt.inputs.task_inputs.iter().any(|input| input.path == CACHE_REQUEST_PATH) {

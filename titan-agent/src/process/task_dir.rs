@@ -135,7 +135,9 @@ impl TaskDirectory {
             let mut mark = evictor.mark();
             match create_workspace(attempt, scratch_dir, idle_workspace) {
                 Ok(workspace) => {
-                    permit.iter_mut().for_each(WorkspacePermit::finish_copying);
+                    if let Some(permit) = &mut permit {
+                        permit.finish_copying();
+                    }
                     return Ok(Self {
                         workspace,
                         scratch_dir: scratch_dir.to_owned(),
@@ -318,8 +320,11 @@ fn create_workspace(
 ) -> Result<TaskWorkspace, MaterializeError> {
     let path =
         attempt.host.scratch.allocate_task_path(scratch_dir, attempt.key()).map_err(MaterializeError::io_at(b""))?;
-    populate_workspace(attempt, scratch_dir, path.clone(), idle_workspace)
-        .inspect_err(|_| path.parent().into_iter().for_each(cache::force_remove))
+    populate_workspace(attempt, scratch_dir, path.clone(), idle_workspace).inspect_err(|_| {
+        if let Some(parent) = path.parent() {
+            cache::force_remove(parent);
+        }
+    })
 }
 
 fn populate_workspace(

@@ -94,7 +94,9 @@ fn resolve_locale<'a>(
     let candidates: &[&str] = if needs_utf8 { &["C.UTF-8", "en_US.UTF-8"] } else { &[] };
     let substitute = candidates.iter().find(|name| is_name_available(name)).unwrap_or(&"C");
     requested.retain(|name, _| *name != LANGUAGE);
-    requested.values_mut().filter(|value| missing_names.contains(value)).for_each(|value| *value = substitute);
+    for value in requested.values_mut().filter(|value| missing_names.contains(value)) {
+        *value = substitute;
+    }
     ResolvedLocale { variables: requested, fallback: Some(format!("{substitute} {}", missing_names.join(" "))) }
 }
 

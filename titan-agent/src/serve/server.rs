@@ -179,7 +179,9 @@ impl AgentServer {
         let streams =
             ResultStreams::load(socket.iter().flat_map(|socket| retained::result_files(socket.name())), &mut agent);
         let scratch = Arc::new(ScratchDirs::new(scratch_id));
-        socket.iter().for_each(|socket| scratch.dir_locks.hold(socket.dir()));
+        if let Some(socket) = &socket {
+            scratch.dir_locks.hold(socket.dir());
+        }
         Self {
             agent,
             session: Session::new(Timestamp::default(), INITIAL_HEARTBEAT_INTERVAL),
@@ -224,7 +226,9 @@ impl AgentServer {
         let result = self.event_loop(inbox);
         // Unlink the socket first. A bridge that arrives during the cleanup must wait for a new agent, because this one
         // would never answer.
-        self.socket.iter().for_each(AgentSocket::stop_listening);
+        if let Some(socket) = &self.socket {
+            socket.stop_listening();
+        }
         if matches!(result, Ok(AgentExitReason::Goodbye)) {
             self.streams.discard_replayed();
         } else {

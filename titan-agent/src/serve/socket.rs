@@ -126,7 +126,9 @@ impl AgentSocket {
     }
 
     fn remove_files(&self) {
-        FILE_EXTENSIONS.iter().for_each(|extension| drop(fs::remove_file(self.path(extension))));
+        for extension in FILE_EXTENSIONS.iter() {
+            let _ = fs::remove_file(self.path(extension));
+        }
     }
 
     /// Removes the files of agents that were killed together with their watchers, or that failed to start.

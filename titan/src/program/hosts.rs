@@ -78,7 +78,9 @@ impl HostTracker {
     /// hosts are marked as down.
     pub(super) fn update_from_manager(&self, manager: &Manager) {
         let mut states = lock(&self.states);
-        states.values_mut().for_each(|host| (host.is_up, host.running) = (false, 0));
+        for host in states.values_mut() {
+            (host.is_up, host.running) = (false, 0);
+        }
         for worker in manager.workers() {
             if let Some(host) = states.get_mut(&worker.host) {
                 // A quarantined host temporarily receives no tasks, because of repeated failures.

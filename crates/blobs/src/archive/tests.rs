@@ -24,7 +24,9 @@ fn round_trip_makes_symlinks_relative_and_skips_escaping_ones() {
     symlink("empty/../../run", source.path().join("run/detour")).unwrap();
     symlink("/etc/passwd", source.path().join("run/outside")).unwrap();
     let mut unpacker = ArchiveUnpacker::new(dest.path());
-    pack_to_vec(source.path()).chunks(999).for_each(|chunk| unpacker.push(chunk).unwrap());
+    for chunk in pack_to_vec(source.path()).chunks(999) {
+        unpacker.push(chunk).unwrap();
+    }
     unpacker.finish().unwrap();
     assert_eq!(fs::read(dest.path().join(unusual_name)).unwrap(), vec![7; 100_000]);
     assert_eq!(fs::read_link(dest.path().join("run/absolute")).unwrap(), Path::new("empty"));

@@ -88,7 +88,9 @@ fn reply(request: &BlobRequest, content: &[u8]) -> Vec<u8> {
 }
 
 fn deliver(downloader: &mut BlobDownloader, request: &BlobRequest, reply: &[u8]) {
-    reply.chunks(16 << 10).for_each(|data| downloader.on_data(request.stream, data));
+    for data in reply.chunks(16 << 10) {
+        downloader.on_data(request.stream, data);
+    }
     downloader.on_reply_finished(request.stream, None);
 }
 

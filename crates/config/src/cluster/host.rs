@@ -204,7 +204,9 @@ pub(super) fn read(
         agent,
         workdir: overrides.workdir.or_else(|| defaults.workdir.clone()),
     };
-    gpus.into_iter().for_each(|devices| host.set_gpus(devices));
+    if let Some(devices) = gpus {
+        host.set_gpus(devices);
+    }
     Some(match pool_request {
         Some(PoolRequest::Slurm(srun_options, node_count)) => {
             // The `ssh` key of a Slurm pool names the login node from which the nodes are allocated.

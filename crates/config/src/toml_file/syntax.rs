@@ -46,9 +46,9 @@ fn record_syntax_error(error: &Error, text: &str, errors: &mut ErrorCollector) {
         text.get(span.start..).and_then(|rest| rest.find('\n')).map_or(text.len(), |end| span.start + end);
     // A confusable character can have caused the error only if it is on the error's line or before it.
     if confusable_errors.first().is_some_and(|first| first.span.start <= error_line_end) {
-        confusable_errors
-            .into_iter()
-            .for_each(|SpannedError { span, message, hint, .. }| errors.add(span, message, hint));
+        for SpannedError { span, message, hint, .. } in confusable_errors {
+            errors.add(span, message, hint);
+        }
         return;
     }
     if let Some(hint) = foreign_literal_hint(token) {

@@ -126,7 +126,9 @@ impl ColumnFormat {
             ColumnSeparator::Pattern(regex) => split_at_regex(row, &regex.0),
         };
         if self.trims_cells {
-            cells.iter_mut().for_each(trim_in_place);
+            for cell in cells.iter_mut() {
+                trim_in_place(cell);
+            }
         }
         cells
     }

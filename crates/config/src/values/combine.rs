@@ -294,7 +294,9 @@ fn from_multiple_sources(
         // Pad all rows of a source to the same width, so that the columns of the next source have fixed positions.
         let column_count = header.as_ref().map(|header| header.names().len());
         let column_count = column_count.or(rows.iter().map(Vec::len).max()).unwrap_or(1);
-        rows.iter_mut().for_each(|row| row.resize(column_count, Vec::new()));
+        for row in rows.iter_mut() {
+            row.resize(column_count, Vec::new());
+        }
         values_per_combination += column_count;
         all_have_headers &= header.is_some();
         headers.extend(header);

@@ -145,10 +145,9 @@ impl<R: SkipRead> RecordScanner<R> {
                 Some(_) if is_quoted => {}
                 None | Some(b'\n' | b'\r') => break,
                 Some(byte) => {
-                    separator_counts
-                        .iter_mut()
-                        .filter(|(separator, _)| separator == byte)
-                        .for_each(|(_, count)| *count += 1);
+                    for (_, count) in separator_counts.iter_mut().filter(|(separator, _)| separator == byte) {
+                        *count += 1;
+                    }
                 }
             }
         }

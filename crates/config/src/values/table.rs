@@ -342,7 +342,9 @@ impl CellSplitter {
     /// Splits a line with unclosed or misplaced quotes by treating them as ordinary characters. Fails for
     /// [`QuoteMode::Strict`].
     fn split_with_invalid_quotes(&mut self, line: &[u8]) -> Result<ValueRow, RowError> {
-        self.quoted_parser.iter_mut().for_each(QuotedRowParser::reset);
+        if let Some(parser) = &mut self.quoted_parser {
+            parser.reset();
+        }
         match self.column_format.quote_mode {
             QuoteMode::Strict(separator) => {
                 Err(RowError::UnbalancedQuotes { has_semicolons: separator != b';' && line.contains(&b';') })
@@ -458,7 +460,9 @@ mod tests {
             let terminator = if uses_crlf { csv::Terminator::CRLF } else { csv::Terminator::Any(b'\n') };
             let mut writer = csv::WriterBuilder::new().delimiter(separator).terminator(terminator)
                 .quote_style(csv::QuoteStyle::Always).flexible(true).from_writer(Vec::new());
-            rows.iter().for_each(|row| writer.write_record(row).unwrap());
+            for row in &rows {
+                writer.write_record(row).unwrap();
+            }
             let column_format = ColumnFormat::from_options(Some(&[separator]), is_strict).unwrap();
             let actual: Vec<ValueRow> = table_from_bytes(&writer.into_inner().unwrap(), column_format).map(Result::unwrap).collect();
             let expected: Vec<ValueRow> = rows.iter().map(|row| row.iter().map(|cell| cell.clone().into_bytes()).collect())

@@ -113,7 +113,9 @@ impl<S: ExternalScheduler> DurableLauncher<S> {
 
     /// Stops tracking the current job and removes its exit hook. The job itself is not cancelled.
     fn forget_current_job(&self) {
-        lock(&self.current_job).take().and_then(|(_, exit_hook)| exit_hook).into_iter().for_each(ExitHook::cancel);
+        if let Some((_, Some(exit_hook))) = lock(&self.current_job).take() {
+            exit_hook.cancel();
+        }
     }
 
     /// Submits a job and makes it the current job. Returns `Some(reason)` if the submission must be retried later.
@@ -225,7 +227,9 @@ impl<S: ExternalScheduler> DurableLauncher<S> {
             match self.refresh(job, context).await {
                 Ok(SchedulerJobState::Running(_)) => return Ok(()),
                 Ok(SchedulerJobState::Pending(reason)) => {
-                    reason.into_iter().for_each(|reason| poller.report_if_changed(reason));
+                    if let Some(reason) = reason {
+                        poller.report_if_changed(reason);
+                    }
                 }
                 Ok(SchedulerJobState::Retrying { message, cause, hint }) => {
                     cause_suffix = cause.map_or(cause_suffix, |cause| format!(": {cause}"));

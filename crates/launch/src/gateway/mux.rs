@@ -153,7 +153,9 @@ impl Mux {
             Err(error) = write_frames(frame_queue, writer) => error,
         };
         let process_ids: Vec<u32> = lock(&self.streams).keys().map(|(process_id, _)| *process_id).collect();
-        process_ids.into_iter().for_each(|process_id| self.close_streams(process_id));
+        for process_id in process_ids {
+            self.close_streams(process_id);
+        }
         error
     }
 

@@ -112,7 +112,9 @@ mod tests {
     #[test]
     fn reservations_are_exclusive_and_all_or_nothing() {
         let cpu_dir = tempfile::tempdir().unwrap();
-        (0..4).for_each(|core| fs::create_dir(cpu_dir.path().join(format!("cpu{core}"))).unwrap());
+        for core in 0..4 {
+            fs::create_dir(cpu_dir.path().join(format!("cpu{core}"))).unwrap();
+        }
         let reserve = |allowed_cores: &[usize], count| {
             CoreReservation::reserve_from(cpu_dir.path(), allowed_cores.iter().copied(), count)
         };

@@ -99,7 +99,11 @@ impl ProcessTree {
             members.into_iter().filter(|pid| read_stat(*pid).is_some_and(|stat| stat.process_group != self.root));
         match signal {
             Signal::KILL => kill_all(outside_group.collect()),
-            _ => outside_group.for_each(|pid| _ = kill_process(pid, signal)),
+            _ => {
+                for pid in outside_group {
+                    let _ = kill_process(pid, signal);
+                }
+            }
         }
     }
 
@@ -300,13 +304,17 @@ pub fn reap_orphans() {
 fn kill_all(processes: Vec<Pid>) {
     let mut monitors: Vec<Pid> = processes.iter().copied().filter(|pid| is_container_monitor(*pid)).collect();
     let excluded = monitors_with_helpers(monitors.clone());
-    processes.into_iter().filter(|pid| !excluded.contains(pid)).for_each(|pid| _ = kill_process(pid, Signal::KILL));
+    for pid in processes.into_iter().filter(|pid| !excluded.contains(pid)) {
+        let _ = kill_process(pid, Signal::KILL);
+    }
     let deadline = Instant::now() + MONITOR_EXIT_TIMEOUT;
     while !monitors.is_empty() && Instant::now() < deadline {
         std::thread::sleep(EXIT_POLL_INTERVAL);
         monitors.retain(|pid| !is_dead(*pid));
     }
-    with_descendants(monitors).for_each(|pid| _ = kill_process(pid, Signal::KILL));
+    for pid in with_descendants(monitors) {
+        let _ = kill_process(pid, Signal::KILL);
+    }
 }
 
 /// Returns true for Podman's `conmon`. The check uses the process name, because nothing else identifies `conmon` while

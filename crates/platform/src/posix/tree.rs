@@ -67,7 +67,9 @@ impl ProcessTree {
     pub fn signal(&self, signal: Signal) {
         // Called only to record the groups of new descendants.
         let _ = self.scan_members(Duration::ZERO, |_| ());
-        lock(&self.groups).iter().for_each(|group| _ = kill_process_group(*group, signal));
+        for group in lock(&self.groups).iter() {
+            let _ = kill_process_group(*group, signal);
+        }
     }
 
     /// Returns true if all processes of the task have exited. Call this only after the root has exited.
@@ -166,7 +168,9 @@ pub fn reap_orphans() {}
 pub fn kill_descendants() -> io::Result<()> {
     let result = kill_leftovers(getpid());
     if result.is_err() {
-        lock(&TREE_ROOTS).iter().for_each(|root| _ = kill_process_group(*root, Signal::KILL));
+        for root in lock(&TREE_ROOTS).iter() {
+            let _ = kill_process_group(*root, Signal::KILL);
+        }
     }
     result
 }

@@ -264,8 +264,11 @@ impl Committer {
             self.backups.sync_to_disk()?;
             sync_parent_dirs(staged_files.iter().map(|file| &file.destination))
         };
-        commit_staged_files()
-            .inspect_err(|_| staged_files.iter().for_each(|file| self.discard_temp_file(&file.temp_path)))?;
+        commit_staged_files().inspect_err(|_| {
+            for file in staged_files.iter() {
+                self.discard_temp_file(&file.temp_path);
+            }
+        })?;
         Ok(outcome)
     }
 
@@ -291,8 +294,9 @@ impl Committer {
                     .try_for_each(|old_file| self.backups.save_before_replacement(&self.project, old_file))?;
                 self.inherit_mode_of_replaced_file(resolver, file)?;
                 if !self.replace_and_remove_db_journals(file, observation, &stale_db_journals)? {
-                    files_to_back_up()
-                        .for_each(|old_file| self.backups.remove_backups_linked_to(&old_file.resolved_path));
+                    for old_file in files_to_back_up() {
+                        self.backups.remove_backups_linked_to(&old_file.resolved_path);
+                    }
                     let decision = resolver.decide_after_concurrent_edit(file);
                     return self.apply_decision(resolver, file, (decision, observation), outcome);
                 }

@@ -152,7 +152,9 @@ fn commit_with_concurrent_edit(edit: impl FnOnce(&Path), records: &[Vec<u8>]) ->
     let mut edit = Some(edit);
     for (file, planned_decision) in changes.staged_files.iter().zip(resolver.plan_all_files()) {
         let rechecked_decision = resolver.recheck(file, planned_decision);
-        edit.take().into_iter().for_each(|edit| edit(&file.destination));
+        if let Some(edit) = edit.take() {
+            edit(&file.destination);
+        }
         committer.apply_decision(&mut resolver, file, rechecked_decision, &mut CommitOutcome::default()).unwrap();
     }
     let entries = fs::read_dir(&project.root).unwrap().flatten();

@@ -237,7 +237,9 @@ mod tests {
         let outputs =
             outputs.iter().map(|text| DeclaredOutput::new(text.as_bytes(), text.contains('*')).unwrap()).collect();
         let mut output_check = OutputCheck::new(&TaskFiles { outputs, is_synced, ..TaskFiles::default() }).unwrap();
-        stream.concat().chunks(3).for_each(|chunk| output_check.push(chunk));
+        for chunk in stream.concat().chunks(3) {
+            output_check.push(chunk);
+        }
         output_check.finish()
     }
 

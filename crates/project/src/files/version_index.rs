@@ -117,7 +117,9 @@ impl SharedVersionIndex {
         for note in recovered.output_notes.values().flatten() {
             index.add_note(note);
         }
-        recovered.committed_files().for_each(|(task, files)| index.add_files(task, files));
+        for (task, files) in recovered.committed_files() {
+            index.add_files(task, files);
+        }
         Self(Arc::new(Mutex::new(index)))
     }
 

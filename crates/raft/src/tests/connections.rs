@@ -20,7 +20,9 @@ async fn commits_resume_within_seconds_after_long_outage() {
         println!("seed {seed}");
         let group = TestGroup::running(3, seed);
         let (leader, _) = group.next_leader().await;
-        group.ids.iter().for_each(|&id| group.isolate(id));
+        for &id in group.ids.iter() {
+            group.isolate(id);
+        }
         let isolated_at = Instant::now();
         group.wait_for(leader, |status| status.unreachable_peers == group.ids[1..] && status.leader.is_none()).await;
         assert!(isolated_at.elapsed() < Duration::from_secs(5));

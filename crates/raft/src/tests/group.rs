@@ -48,7 +48,9 @@ impl TestDisk {
 
     fn set_write_limit(&self, writes: Option<u32>) {
         *self.is_full.lock() = writes.is_some();
-        self.files.lock().values().for_each(|file| file.fail_after(writes));
+        for file in self.files.lock().values() {
+            file.fail_after(writes);
+        }
     }
 
     /// Simulates a power loss, in which each file keeps a random prefix of its unsynced bytes.
@@ -165,7 +167,9 @@ impl TestGroup {
 
     pub(crate) fn running(replica_count: usize, seed: u64) -> Self {
         let mut group = Self::stopped(replica_count, seed);
-        group.ids.clone().into_iter().for_each(|id| group.start(id));
+        for id in group.ids.clone() {
+            group.start(id);
+        }
         group
     }
 

@@ -52,7 +52,11 @@ impl RaftSimulation {
                     group.disk(id).lose_power(rng);
                 }
             }
-            11 => self.terms.iter().for_each(|term| term.leadership.resign(io::Error::other("resigned"))),
+            11 => {
+                for term in self.terms.iter() {
+                    term.leadership.resign(io::Error::other("resigned"));
+                }
+            }
             _ if !group.running_ids().contains(&id) => group.start(id),
             _ => {}
         }

@@ -91,7 +91,9 @@ async fn replica_starts_withdrawn_on_full_disk() {
     for existing_files in [&[][..], &[LOG_FILE, DATA_FILE]] {
         let mut group = TestGroup::stopped(1, DEFAULT_SEED);
         let id = group.ids[0];
-        existing_files.iter().for_each(|name| drop(group.disk(id).file(name)));
+        for name in existing_files.iter() {
+            group.disk(id).file(name);
+        }
         group.disk(id).fill_after_writes(0);
         group.start(id);
         assert!(group.status(id).withdrawal_reason.is_some() && group.committed_records(id).is_empty());

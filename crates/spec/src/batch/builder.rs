@@ -225,7 +225,9 @@ impl JobBuilder {
                 self.gpus.and(Some(JobOption::Gpus)),
                 self.checkpoint.and(Some(JobOption::Checkpoint)),
             ];
-            command_only_options.into_iter().flatten().for_each(|option| reject(option, JobErrorKind::NotForKernels));
+            for option in command_only_options.into_iter().flatten() {
+                reject(option, JobErrorKind::NotForKernels);
+            }
         }
 
         if job.has_files() {

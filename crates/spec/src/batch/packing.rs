@@ -49,10 +49,9 @@ impl Job {
             .inputs
             .iter_mut()
             .filter_map(|input| if let InputSpec::Path(path) = input { Some(path) } else { None });
-        inputs
-            .chain(&mut self.outputs)
-            .filter(|path| !path.has_positional_placeholder())
-            .for_each(|path| path.set_multi_value_selector(ValueSelector::Repeated));
+        for path in inputs.chain(&mut self.outputs).filter(|path| !path.has_positional_placeholder()) {
+            path.set_multi_value_selector(ValueSelector::Repeated);
+        }
         if mode == PackMode::Repeat
             && matches!(&self.run, RunSpec::Shell(script) if !script.has_only_standalone_placeholders())
         {
@@ -78,7 +77,9 @@ impl Job {
         };
         if let RunSpec::Command(args) = &mut self.run {
             let selector = if repeats_surrounding_text { ValueSelector::Repeated } else { ValueSelector::Separate };
-            args.iter_mut().for_each(|arg| arg.set_multi_value_selector(selector));
+            for arg in args.iter_mut() {
+                arg.set_multi_value_selector(selector);
+            }
         }
         Ok(limits)
     }

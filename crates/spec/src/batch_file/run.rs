@@ -191,7 +191,9 @@ pub(super) fn inline_param_files(
             if total_bytes > MAX_PARAM_FILE_BYTES {
                 return Err(ParamError::TooLarge { name: option_spec.name });
             }
-            values_by_axis.iter_mut().zip(values).for_each(|(axis_values, value)| axis_values.push(value));
+            for (axis_values, value) in values_by_axis.iter_mut().zip(values) {
+                axis_values.push(value);
+            }
         }
         // Replace the parameter with a placeholder for the extra axis, which is appended below.
         *template = Template::default();

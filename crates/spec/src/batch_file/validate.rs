@@ -31,7 +31,9 @@ pub(super) fn validate_and_sort(
     errors: &mut ErrorCollector,
 ) -> Vec<JobEntry> {
     let base_dir = anchor.base_dir;
-    entries.iter_mut().for_each(add_implied_dependencies);
+    for entry in entries.iter_mut() {
+        add_implied_dependencies(entry);
+    }
     joins::resolve_columns(&mut entries, errors);
     let order = topological_order(&entries, errors);
     for job_index in order.clone().unwrap_or_else(|| (0..entries.len()).collect()) {
@@ -232,7 +234,9 @@ fn topological_order(entries: &[JobEntry], errors: &mut ErrorCollector) -> Optio
                 report_cycle(entries, first_unsorted, &is_sorted, errors)
             }
         };
-        next_jobs.iter().for_each(|job_index| is_sorted[*job_index] = true);
+        for job_index in next_jobs.iter() {
+            is_sorted[*job_index] = true;
+        }
         for dependent in next_jobs.iter().flat_map(|job_index| &dependents[*job_index]).copied() {
             unsorted_dependency_counts[dependent] -= 1;
             if unsorted_dependency_counts[dependent] == 0 && !is_sorted[dependent] {
@@ -290,7 +294,9 @@ pub(super) fn reorder(entries: Vec<JobEntry>, order: &[usize]) -> Vec<JobEntry> 
     let mut entries: Vec<Option<JobEntry>> = entries.into_iter().map(Some).collect();
     let mut sorted_entries: Vec<JobEntry> = order.iter().filter_map(|job_index| entries[*job_index].take()).collect();
     for JobEntry { job, .. } in &mut sorted_entries {
-        job.dependencies.iter_mut().for_each(|dependency| dependency.job = new_ids[dependency.job.0 as usize]);
+        for dependency in job.dependencies.iter_mut() {
+            dependency.job = new_ids[dependency.job.0 as usize];
+        }
         if let JobValues::Deferred(deferred) = &mut job.values {
             deferred.definition.renumber_jobs(&new_ids);
         }

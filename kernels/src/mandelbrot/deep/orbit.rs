@@ -86,7 +86,9 @@ impl PreciseOrbit {
         let irrelevant_bits = self.derivative.exponent() + self.rounded_z.exponent() - ACCUMULATION_BITS;
         let limb_count = self.c[0].limb_count().saturating_sub(irrelevant_bits.max(0) as usize / 64).max(2);
         if limb_count != self.z[0].limb_count() {
-            self.z.iter_mut().chain(&mut self.scratch).for_each(|number| number.resize(limb_count));
+            for number in self.z.iter_mut().chain(&mut self.scratch) {
+                number.resize(limb_count);
+            }
         }
     }
 

@@ -63,7 +63,9 @@ fn exact_counts(location: &DeepLocation, offset: ScaledComplex, max_iterations: 
         square
     };
     let sum = |mut sum: FixedPoint, terms: &[(bool, &FixedPoint)]| {
-        terms.iter().for_each(|(sign, term)| sum.add_or_subtract(term, *sign));
+        for (sign, term) in terms.iter() {
+            sum.add_or_subtract(term, *sign);
+        }
         sum
     };
     let [mut x, mut y] = c.clone();
@@ -195,7 +197,11 @@ proptest! {
             std::iter::once(integer_part).chain(digits.iter().map(|digit| u64::from(*digit))).collect();
         let len = all_digits.len();
         let mut columns = vec![0; 2 * len - 1];
-        (0..len.pow(2)).for_each(|n| columns[n / len + n % len] += all_digits[n / len] * all_digits[n % len]);
+        for i in 0..len {
+                for j in 0..len {
+                    columns[i + j] += all_digits[i] * all_digits[j];
+                }
+            }
         for i in (1..columns.len()).rev() {
             (columns[i - 1], columns[i]) = (columns[i - 1] + columns[i] / 10, columns[i] % 10);
         }

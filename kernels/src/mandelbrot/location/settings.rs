@@ -17,7 +17,9 @@ impl FileSettings {
     pub(super) fn from_toml(text: &str) -> Result<Self, toml::de::Error> {
         let table = DeTable::parse(text)?;
         let mut settings = Self::default();
-        table.get_ref().iter().for_each(|(name, value)| settings.add_flattened(name.get_ref(), value.get_ref()));
+        for (name, value) in table.get_ref().iter() {
+            settings.add_flattened(name.get_ref(), value.get_ref());
+        }
         Ok(settings)
     }
 
@@ -25,12 +27,18 @@ impl FileSettings {
     fn add_flattened(&mut self, name: &str, value: &DeValue<'_>) {
         let text = match value {
             DeValue::Table(table) => {
-                return table.iter().for_each(|(key, value)| {
+                for (key, value) in table.iter() {
                     self.add_flattened(&format!("{name}.{}", key.get_ref()), value.get_ref());
-                });
+                }
+                return;
             }
             // Array items, such as the entries of a formula list, all share the array's name.
-            DeValue::Array(items) => return items.iter().for_each(|item| self.add_flattened(name, item.get_ref())),
+            DeValue::Array(items) => {
+                for item in items.iter() {
+                    self.add_flattened(name, item.get_ref());
+                }
+                return;
+            }
             DeValue::String(text) => text.trim().to_owned(),
             DeValue::Integer(number) => number.to_string(),
             DeValue::Float(number) => number.to_string(),

@@ -97,7 +97,9 @@ impl CommandTable {
     pub(super) fn release_barriers(&mut self, is_open: impl Fn(StartBarrier) -> bool) {
         for SimCommand { started_at, barrier, timeline, .. } in self.0.values_mut() {
             if barrier.take_if(|barrier| is_open(*barrier)).is_some() {
-                timeline.iter_mut().for_each(|(due_at, _)| *due_at += started_at.elapsed());
+                for (due_at, _) in timeline.iter_mut() {
+                    *due_at += started_at.elapsed();
+                }
             }
         }
     }

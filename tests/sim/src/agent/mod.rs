@@ -178,9 +178,9 @@ impl SimAgent {
                 AgentWakeup::Accepted(socket) => self.accept(socket),
                 AgentWakeup::Read(length) => self.on_bytes(&buffer[..length]),
                 AgentWakeup::Wrote(length) => {
-                    self.connection
-                        .iter_mut()
-                        .for_each(|connection| connection.send_buffer = connection.send_buffer.slice(length..));
+                    if let Some(connection) = &mut self.connection {
+                        connection.send_buffer = connection.send_buffer.slice(length..);
+                    }
                 }
                 AgentWakeup::Disconnected => self.disconnect(),
                 AgentWakeup::Terminated => {
@@ -205,19 +205,18 @@ impl SimAgent {
         }
         if self.exit_cause == Some(AgentExitCause::Terminated) {
             self.fill_send_buffer();
-            self.connection
-                .iter_mut()
-                .for_each(|connection| connection.socket.writer.write_nonblocking(&connection.send_buffer));
+            if let Some(connection) = &mut self.connection {
+                connection.socket.writer.write_nonblocking(&connection.send_buffer);
+            }
         }
         let name = format!("{:?}", self.id);
         let mut writer = ResultFileWriter::new(&self.results_dir, &name);
         let session =
             std::mem::replace(&mut self.session, Session::new(Timestamp::default(), INITIAL_HEARTBEAT_INTERVAL));
         std::mem::take(&mut self.streams).store(session, &mut writer);
-        self.core
-            .unacknowledged_attempts(/* is_orderly */ true)
-            .into_iter()
-            .for_each(|finished| writer.write_outcome(finished));
+        for finished in self.core.unacknowledged_attempts(/* is_orderly */ true) {
+            writer.write_outcome(finished);
+        }
         if self.exit_cause == Some(AgentExitCause::LeaseExpired) {
             writer.mark_orderly_exit();
         }
@@ -422,7 +421,9 @@ impl SimAgent {
     fn handle(&mut self, event: AgentEvent) {
         let mut effects = Vec::new();
         self.core.handle(self.now(), event, &mut effects);
-        effects.into_iter().for_each(|effect| self.apply_effect(effect));
+        for effect in effects {
+            self.apply_effect(effect);
+        }
     }
 
     fn apply_effect(&mut self, effect: AgentEffect) {

@@ -151,7 +151,9 @@ impl Oracle {
         let mut executions =
             history.executions.values_mut().filter(|execution| execution.start.agent == agent).peekable();
         let has_run_tasks = executions.peek().is_some();
-        executions.for_each(|execution| execution.exit = execution.exit.or(Some(CommandExit::Stopped)));
+        for execution in executions {
+            execution.exit = execution.exit.or(Some(CommandExit::Stopped));
+        }
         if exit_cause == AgentExitCause::LeaseExpired {
             self.count_event("agent: lease expired");
             if has_run_tasks && history.disrupted_until.is_none() {

@@ -55,7 +55,9 @@ impl Oracle {
             }
         }
         // Any remaining file is unexpected.
-        files.keys().for_each(|path| fail_for_input(path));
+        for path in files.keys() {
+            fail_for_input(path);
+        }
     }
 
     /// Checks that the project contains the output file of a task that was reported as completed.
@@ -76,7 +78,9 @@ impl Oracle {
     /// Checks the project's files after the batch has finished.
     pub(crate) fn check_project(&self) {
         let history = lock(&self.history);
-        history.deliveries.iter().for_each(|(task, delivery)| self.check_output_file(&history, *task, *delivery));
+        for (task, delivery) in history.deliveries.iter() {
+            self.check_output_file(&history, *task, *delivery);
+        }
         self.check_rows(&history);
         for (path, content) in self.project.read_all() {
             if self.tasks().any(|task| output_path(task) == path && history.has_produced(task, &content)) {

@@ -47,7 +47,9 @@ impl SimScenario {
     fn add_long_tasks(&mut self, rng: &mut SeededRng, host: MachineId) {
         self.max_lease = Some(self.lease * 8);
         if let Some(job) = self.jobs.iter_mut().find(|job| job.kind != JobKind::Service) {
-            job.tasks.iter_mut().take(3).for_each(|task| task.duration = rng.millis_between(15_000, 90_000));
+            for task in job.tasks.iter_mut().take(3) {
+                task.duration = rng.millis_between(15_000, 90_000);
+            }
         }
         // A lease grows only while the manager is on the local machine.
         if rng.percent_chance(70) {

@@ -61,7 +61,9 @@ impl SimScenario {
         };
         // In some scenarios, tasks print nothing. Draw from a clone, so that this decision does not affect later draws.
         if rng.clone().fork().percent_chance(20) {
-            jobs.iter_mut().flat_map(|job| &mut job.tasks).for_each(|task| task.output_bytes = 0);
+            for task in jobs.iter_mut().flat_map(|job| &mut job.tasks) {
+                task.output_bytes = 0;
+            }
         }
         let mut scenario = Self {
             seed,
@@ -138,7 +140,9 @@ impl SimScenario {
         }
         if let Some(job) = self.jobs.first_mut().filter(|job| job.kind != JobKind::Service && rng.percent_chance(40)) {
             // Make the first tasks exhaust their retries, so that the retry requests find failed tasks.
-            job.tasks.iter_mut().take(3).for_each(|task| task.failure_count = (job.retries + 1) * rng.pick(&[1, 1, 2]));
+            for task in job.tasks.iter_mut().take(3) {
+                task.failure_count = (job.retries + 1) * rng.pick(&[1, 1, 2]);
+            }
             controls.extend([(); 3].map(|()| (rng.millis_between(1_000, 9_000), ControlRequest::Retry)));
         }
         if let Some(job) =

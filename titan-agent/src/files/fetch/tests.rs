@@ -226,7 +226,9 @@ fn blobs_that_were_deleted_with_their_store_are_requested_again() {
 fn error_lists_all_unusable_stores() {
     let temp_dir = tempfile::tempdir().unwrap();
     let store_dirs = ["first", "second"].map(|name| temp_dir.path().join(name));
-    store_dirs.iter().for_each(|dir| std::fs::write(dir, "").unwrap());
+    for dir in store_dirs.iter() {
+        std::fs::write(dir, "").unwrap();
+    }
     let mut fetcher = TestFetcher { inner: BlobFetcher::new("h".into(), store_dirs.to_vec(), 1), temp_dir };
     let results = staging_results(&fetcher.stage(1, &[b"one"]));
     let [(1, Err(reason))] = &results[..] else { panic!("{results:?}") };

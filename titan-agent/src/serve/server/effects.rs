@@ -22,7 +22,9 @@ impl AgentServer {
         match effect {
             AgentEffect::Configure(config) => self.configure(config)?,
             AgentEffect::SetSlots(slots) => {
-                self.executors.iter_mut().for_each(|executors| executors.set_slots(slots));
+                if let Some(executors) = &mut self.executors {
+                    executors.set_slots(slots);
+                }
                 self.check_capacity()?;
             }
             AgentEffect::PrepareJob { job, payload } => {
@@ -32,7 +34,9 @@ impl AgentServer {
                 }
             }
             AgentEffect::CacheOutputs { job } => {
-                self.executors.iter().for_each(|executors| executors.commands.cache_outputs_of(job));
+                if let Some(executors) = &self.executors {
+                    executors.commands.cache_outputs_of(job);
+                }
             }
             AgentEffect::SetResources(resources) => {
                 if let Some(executors) = &self.executors {
@@ -62,10 +66,9 @@ impl AgentServer {
                 self.streams.discard(attempt);
                 // The host's copies of the attempt's output files are no longer needed. The fetcher thread deletes
                 // them, because the event loop must not block.
-                self.scratch
-                    .take_sent_dir(attempt)
-                    .into_iter()
-                    .for_each(|sent_dir| self.send_to_fetcher(FetchCommand::Delete(sent_dir)));
+                if let Some(sent_dir) = self.scratch.take_sent_dir(attempt) {
+                    self.send_to_fetcher(FetchCommand::Delete(sent_dir));
+                }
             }
             AgentEffect::Start { attempt, task, attempt_count, payload, reports_start } => {
                 let inputs = self.staged_inputs.remove(&attempt).unwrap_or_default();
@@ -79,9 +82,15 @@ impl AgentServer {
             AgentEffect::Stop { attempt } | AgentEffect::Retire { attempt } if self.withdraw(attempt) => {
                 self.drive_agent(AgentEvent::AttemptFinished { attempt, completion: AttemptCompletion::Cancelled })?;
             }
-            AgentEffect::Stop { attempt } => self.executors.iter_mut().for_each(|executors| executors.stop(attempt)),
+            AgentEffect::Stop { attempt } => {
+                if let Some(executors) = &mut self.executors {
+                    executors.stop(attempt);
+                }
+            }
             AgentEffect::Retire { attempt } => {
-                self.executors.iter().for_each(|executors| executors.commands.retire_replica(attempt));
+                if let Some(executors) = &self.executors {
+                    executors.commands.retire_replica(attempt);
+                }
             }
             AgentEffect::SetEndpoints { service, endpoints } => {
                 if let Some(executors) = &self.executors {
@@ -102,7 +111,9 @@ impl AgentServer {
                 self.send_to_fetcher(FetchCommand::Release { attempt });
             }
             AgentEffect::InterruptCommands => {
-                self.executors.iter().for_each(|executors| executors.commands.interrupt_all());
+                if let Some(executors) = &self.executors {
+                    executors.commands.interrupt_all();
+                }
             }
             AgentEffect::Exit(reason) => self.exit_reason = Some(reason),
         }

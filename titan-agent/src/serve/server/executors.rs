@@ -58,7 +58,9 @@ impl Executors {
     pub(super) fn set_slots(&mut self, slots: u32) {
         self.slots = slots;
         fd_limit::raise_for_tasks(slots.into(), FDS_PER_ATTEMPT);
-        self.slot_pools().iter().for_each(|pool| pool.set_max_threads(slots));
+        for pool in self.slot_pools().iter() {
+            pool.set_max_threads(slots);
+        }
         self.commands.workers.set_slots(slots);
     }
 
@@ -75,13 +77,17 @@ impl Executors {
         let shortage = self.slot_pools().iter().find_map(|pool| pool.take_shortage());
         let fds_per_task = self.commands.has_jobs().then_some(FDS_PER_ATTEMPT);
         let (capacity, reason) = self.capacity_estimator.estimate(self.slots, fds_per_task, running_tasks, shortage);
-        self.slot_pools().iter().for_each(|pool| pool.set_max_threads(capacity));
+        for pool in self.slot_pools().iter() {
+            pool.set_max_threads(capacity);
+        }
         (capacity, reason)
     }
 
     /// Sets the system uptime after which no attempt starts.
     pub(super) fn set_start_deadline(&self, deadline: Option<Duration>) {
-        self.slot_pools().iter().for_each(|pool| pool.set_start_deadline(deadline));
+        for pool in self.slot_pools().iter() {
+            pool.set_start_deadline(deadline);
+        }
         self.commands.service_pool.set_start_deadline(deadline);
     }
 

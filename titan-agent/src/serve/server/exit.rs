@@ -124,7 +124,9 @@ impl AgentServer {
                 self.agent.forget_unstarted(attempt);
             }
         }
-        unhandled_events.into_iter().for_each(|event| _ = self.store_event(event, &mut writer));
+        for event in unhandled_events {
+            let _ = self.store_event(event, &mut writer);
+        }
         let mut progressed_at = Instant::now();
         while self.agent.has_dispatched_commands() && progressed_at.elapsed() < STALL_TIMEOUT {
             let mut has_progressed = false;
@@ -143,7 +145,9 @@ impl AgentServer {
         }
         self.extend_lease_for_storing(writer.referenced_bytes());
         let is_orderly = !matches!(result, Err(_) | Ok(AgentExitReason::Protocol { .. }));
-        self.agent.unacknowledged_attempts(is_orderly).into_iter().for_each(|finished| writer.write_outcome(finished));
+        for finished in self.agent.unacknowledged_attempts(is_orderly) {
+            writer.write_outcome(finished);
+        }
         if matches!(result, Ok(AgentExitReason::LeaseExpired)) {
             writer.mark_orderly_exit();
         }

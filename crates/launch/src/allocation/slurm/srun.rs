@@ -116,9 +116,9 @@ impl SrunLauncher {
                 poller.sleep().await;
                 let entries = self.slurm().list_host_squeue_entries(context).await.unwrap_or_default();
                 let pending_entries = entries.iter().filter(|entry| entry.state == "PENDING");
-                pending_entries
-                    .filter_map(SqueueEntry::pending_reason)
-                    .for_each(|reason| poller.report_if_changed(reason));
+                for reason in pending_entries.filter_map(SqueueEntry::pending_reason) {
+                    poller.report_if_changed(reason);
+                }
             }
         };
         let mut line_reader = MarkedLineReader::new(GREETING_MARKER);
@@ -219,7 +219,9 @@ impl Allocator for SrunLauncher {
             let had_allocation = lock(&self.terms).take().is_some();
             let is_sole_allocation = !had_allocation || self.kill(context).await;
             self.allocate(context, on_pending).await?;
-            lock(&self.terms).iter_mut().for_each(|terms| terms.is_sole_allocation = is_sole_allocation);
+            if let Some(terms) = &mut *lock(&self.terms) {
+                terms.is_sole_allocation = is_sole_allocation;
+            }
             Ok(())
         })
     }

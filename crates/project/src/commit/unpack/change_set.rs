@@ -63,7 +63,9 @@ impl ResultUnpacker<'_> {
                     if let Some(temp_path) = temp_path.as_ref().filter(|_| task_has_successors) {
                         self.committer.backups.link_into_version_store(content, temp_path)?;
                     }
-                    temp_path.iter().for_each(|temp_path| self.committer.discard_temp_file(temp_path));
+                    if let Some(temp_path) = &temp_path {
+                        self.committer.discard_temp_file(temp_path);
+                    }
                     let note = match destination {
                         EntryDestination::Blocked(reason) => OutputNoteKind::Blocked { prefix_len, content, reason },
                         _ => OutputNoteKind::Cached(content),

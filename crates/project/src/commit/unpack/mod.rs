@@ -411,11 +411,12 @@ impl<'a> ResultUnpacker<'a> {
 
     /// Removes the temporary files, and any newly created directories that are empty.
     pub(super) fn roll_back(&self) {
-        self.unpacked_entries
-            .iter()
-            .filter_map(|entry| entry.temp_path.as_ref())
-            .for_each(|temp_path| self.committer.discard_temp_file(temp_path));
-        self.created_directories.iter().rev().for_each(|directory| drop(fs::remove_dir(directory)));
+        for temp_path in self.unpacked_entries.iter().filter_map(|entry| entry.temp_path.as_ref()) {
+            self.committer.discard_temp_file(temp_path);
+        }
+        for directory in self.created_directories.iter().rev() {
+            let _ = fs::remove_dir(directory);
+        }
     }
 }
 

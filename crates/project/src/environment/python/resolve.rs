@@ -206,7 +206,9 @@ async fn resolution_from_pylock(context: &BuildContext<'_>, mut pylock: Table) -
         packages.retain(|package| {
             package.get("directory").is_none() && get_str(package, "name") != project_name.as_deref()
         });
-        packages.iter_mut().for_each(|package| refers_to_local_files |= make_paths_absolute(package, base_dir));
+        for package in packages.iter_mut() {
+            refers_to_local_files |= make_paths_absolute(package, base_dir);
+        }
     }
     local_package_dirs.sort();
     local_package_dirs.dedup();

@@ -50,7 +50,9 @@ fn accepted_streams_contain_only_declared_paths() {
         with_memory_limit(MAX_PREALLOCATED_BYTES + 64 * stream.len(), || {
             let outputs = ["out", "*.png"].map(|text| DeclaredOutput::new(text.as_bytes(), true).unwrap()).to_vec();
             let mut output_check = OutputCheck::new(&TaskFiles { outputs, ..TaskFiles::default() }).unwrap();
-            stream.chunks(chunk_len).for_each(|chunk| output_check.push(chunk));
+            for chunk in stream.chunks(chunk_len) {
+                output_check.push(chunk);
+            }
             if output_check.finish().is_ok() {
                 let mut decoder = FileEntryDecoder::default();
                 let mut entries = Vec::new();

@@ -45,7 +45,9 @@ pub(crate) fn run(seeds: Range<u64>, max_violations: usize) -> ExitCode {
             }
         }
     });
-    summary.event_counts.iter().for_each(|(event, count)| println!("{count:>10}  {event}"));
+    for (event, count) in summary.event_counts.iter() {
+        println!("{count:>10}  {event}");
+    }
     for (rule, seeds) in &mut summary.violating_seeds {
         seeds.sort_unstable();
         println!(
@@ -74,7 +76,9 @@ fn run_child(seed: u64) -> SimulationOutcome {
 impl SeedRangeSummary {
     fn add(&mut self, seed: u64, outcome: SimulationOutcome) {
         self.seed_count += 1;
-        outcome.counts.into_iter().for_each(|(event, count)| *self.event_counts.entry(event).or_default() += count);
+        for (event, count) in outcome.counts {
+            *self.event_counts.entry(event).or_default() += count;
+        }
         let Some(RuleViolation { rule, detail }) = outcome.violation else { return };
         let seeds = self.violating_seeds.entry(rule).or_default();
         seeds.push(seed);
