@@ -54,9 +54,10 @@ impl Kernel for Noop {
     fn plan(&self, request: &PlanRequest) -> Result<Box<dyn KernelPlan>, OptionError> {
         let hint = "expected an integer from 1 to 100000000";
         let task_count = parse_option(request, TASKS_OPTION, parse_number, hint)?.unwrap_or(DEFAULT_TASK_COUNT);
-        match (1..=100_000_000).contains(&task_count) {
-            true => Ok(Box::new(NoopTasks { task_count })),
-            false => Err(option_error(TASKS_OPTION, format!("{task_count} is out of range"), hint)),
+        if (1..=100_000_000).contains(&task_count) {
+            Ok(Box::new(NoopTasks { task_count }))
+        } else {
+            Err(option_error(TASKS_OPTION, format!("{task_count} is out of range"), hint))
         }
     }
 
@@ -107,9 +108,10 @@ impl KernelPlan for NoopTasks {
 
 impl Compute for NoopTasks {
     fn compute(&self, task: u32, _cancel: &CancelFlag) -> Result<Vec<u8>, ComputeError> {
-        match task < self.task_count {
-            true => Ok(Vec::new()),
-            false => Err(ComputeError::NoSuchTask { task, task_count: self.task_count }),
+        if task < self.task_count {
+            Ok(Vec::new())
+        } else {
+            Err(ComputeError::NoSuchTask { task, task_count: self.task_count })
         }
     }
 }

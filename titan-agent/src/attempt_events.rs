@@ -60,8 +60,9 @@ impl AttemptReporter {
 
 /// Formats the failure reason for a task that exceeded its timeout.
 pub(crate) fn timeout_message(timeout_ms: u64) -> String {
-    match timeout_ms.is_multiple_of(1_000) {
-        true => format!("timed out after {}s", timeout_ms / 1_000),
-        false => format!("timed out after {timeout_ms}ms"),
+    if timeout_ms.is_multiple_of(1_000) {
+        format!("timed out after {}s", timeout_ms / 1_000)
+    } else {
+        format!("timed out after {timeout_ms}ms")
     }
 }

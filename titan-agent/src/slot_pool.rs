@@ -309,14 +309,10 @@ impl SlotPoolShared {
                 return Some(work);
             }
             state.idle_thread_count += 1;
-            state = match may_start {
-                true => self.state_changed.wait(state).unwrap_or_else(PoisonError::into_inner),
-                false => {
-                    self.state_changed
-                        .wait_timeout(state, DEADLINE_POLL_INTERVAL)
-                        .unwrap_or_else(PoisonError::into_inner)
-                        .0
-                }
+            state = if may_start {
+                self.state_changed.wait(state).unwrap_or_else(PoisonError::into_inner)
+            } else {
+                self.state_changed.wait_timeout(state, DEADLINE_POLL_INTERVAL).unwrap_or_else(PoisonError::into_inner).0
             };
             state.idle_thread_count -= 1;
         }

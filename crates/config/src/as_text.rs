@@ -121,9 +121,10 @@ impl Serialize for TextBytes {
 
 impl<'de> Deserialize<'de> for TextBytes {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        match deserializer.is_human_readable() {
-            true => deserializer.deserialize_any(TextVisitor),
-            false => deserializer.deserialize_byte_buf(TextVisitor),
+        if deserializer.is_human_readable() {
+            deserializer.deserialize_any(TextVisitor)
+        } else {
+            deserializer.deserialize_byte_buf(TextVisitor)
         }
     }
 }

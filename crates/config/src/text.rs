@@ -21,12 +21,11 @@ pub fn printable_lines(text: &str) -> String {
 
 /// Appends the text of [`printable`] to `out`.
 pub fn push_printable_str(out: &mut String, text: &str) {
-    match text.bytes().all(|byte| matches!(byte, b' '..=b'~')) {
-        true => out.push_str(text),
-        false => {
-            for c in text.chars() {
-                push_printable(out, c);
-            }
+    if text.bytes().all(|byte| matches!(byte, b' '..=b'~')) {
+        out.push_str(text);
+    } else {
+        for c in text.chars() {
+            push_printable(out, c);
         }
     }
 }

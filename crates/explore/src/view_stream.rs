@@ -256,13 +256,15 @@ fn choose_iteration_limit(counts: &[u32], limit: u32) -> u32 {
         return limit.saturating_mul(NO_ESCAPE_GROWTH_FACTOR).min(MAX_ITERATIONS);
     };
     let late_escapes = counts.iter().filter(|&&count| count > min_count + (limit - min_count) / 2).count();
+    let has_many_late_escapes = late_escapes > counts.len() / LATE_ESCAPE_DIVISOR;
     // If even the lowest count is in the top eighth of the range, many samples probably escape only after the limit.
-    match late_escapes > counts.len() / LATE_ESCAPE_DIVISOR || min_count > limit - limit / 8 {
-        true => limit.saturating_mul(2).min(MAX_ITERATIONS),
-        false if limit / MAX_HEADROOM_FACTOR > max_count => {
-            max_count.saturating_mul(4).max(MIN_AUTO_ITERATION_LIMIT).min(limit)
-        }
-        false => limit,
+    let are_all_counts_high = min_count > limit - limit / 8;
+    if has_many_late_escapes || are_all_counts_high {
+        limit.saturating_mul(2).min(MAX_ITERATIONS)
+    } else if limit / MAX_HEADROOM_FACTOR > max_count {
+        max_count.saturating_mul(4).max(MIN_AUTO_ITERATION_LIMIT).min(limit)
+    } else {
+        limit
     }
 }
 

@@ -114,9 +114,10 @@ impl BinaryCache {
     /// Checks that an agent is available for a host whose `uname -sm` output is `uname`.
     pub async fn ensure_available(&self, override_path: Option<&Path>, uname: &str) -> Result<(), LaunchError> {
         let binaries = self.for_host(override_path, ExecutableKind::Agent).await?;
-        match binaries.iter().any(|binary| binary.uname == uname) {
-            true => Ok(()),
-            false => Err(LaunchError::missing_agent(uname)),
+        if binaries.iter().any(|binary| binary.uname == uname) {
+            Ok(())
+        } else {
+            Err(LaunchError::missing_agent(uname))
         }
     }
 }

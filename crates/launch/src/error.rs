@@ -133,9 +133,8 @@ impl LaunchError {
             None => "the shell exited without output".to_owned(),
         };
         let is_shell_safe = |c: char| c.is_ascii_alphanumeric() || "-_./:=@,".contains(c);
-        let quote_if_needed = |arg: &String| match !arg.is_empty() && arg.chars().all(is_shell_safe) {
-            true => arg.clone(),
-            false => shell_quote(arg),
+        let quote_if_needed = |arg: &String| {
+            if !arg.is_empty() && arg.chars().all(is_shell_safe) { arg.clone() } else { shell_quote(arg) }
         };
         let command_line: String =
             command.iter().map(quote_if_needed).collect::<Vec<_>>().join(" ").chars().take(MAX_QUOTED_CHARS).collect();

@@ -81,9 +81,10 @@ impl UploadFile {
         let Self { hash, size_bytes, file, .. } = self.clone();
         let read = move || {
             let bytes = read_all(&file, size_bytes)?;
-            match sha256_hex(&bytes) == hash {
-                true => Ok(UploadPayload::new(bytes)),
-                false => Err(io::Error::other("the file has changed since Titan started")),
+            if sha256_hex(&bytes) == hash {
+                Ok(UploadPayload::new(bytes))
+            } else {
+                Err(io::Error::other("the file has changed since Titan started"))
             }
         };
         self.payload.get_or_try_init(|| join_blocking(spawn_blocking(read))).await

@@ -8,9 +8,10 @@ use crate::signals::start_new_session;
 /// Returns `true` if `name` is a path to a file, or the name of a file on the `PATH`.
 pub fn program_exists(name: &str) -> bool {
     let path_var = std::env::var_os("PATH").unwrap_or_default();
-    match name.contains('/') {
-        true => Path::new(name).is_file(),
-        false => std::env::split_paths(&path_var).any(|dir| dir.join(name).is_file()),
+    if name.contains('/') {
+        Path::new(name).is_file()
+    } else {
+        std::env::split_paths(&path_var).any(|dir| dir.join(name).is_file())
     }
 }
 

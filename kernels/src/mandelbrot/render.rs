@@ -76,9 +76,12 @@ impl TileRenderer {
             let mut painter = TilePainter::new(&self.palette, count_range.clone(), layout, result, smooth_counts);
             source(rect, &mut painter).map(|()| painter.count_sum())
         };
-        let paint_rect = |rect, layout, result: &mut [u8]| match self.params.palette.is_shaded() {
-            true => shading::shade(&self.params, rect, layout, result, paint_unshaded),
-            false => paint_unshaded(rect, layout, result, &mut []),
+        let paint_rect = |rect, layout, result: &mut [u8]| {
+            if self.params.palette.is_shaded() {
+                shading::shade(&self.params, rect, layout, result, paint_unshaded)
+            } else {
+                paint_unshaded(rect, layout, result, &mut [])
+            }
         };
         let count_sum = match self.params.samples_per_axis {
             1 => paint_rect(rect, layout, &mut result)?,

@@ -67,9 +67,10 @@ impl Agent {
             }
             AttemptCompletion::Cancelled => (Bytes::new(), finished_message(AttemptOutcome::Cancelled), false),
         };
-        effects.push(match has_stream_data {
-            true => AgentEffect::SendResult { attempt, result: result.clone(), outcome: outcome_message.clone() },
-            false => AgentEffect::Send(outcome_message.clone()),
+        effects.push(if has_stream_data {
+            AgentEffect::SendResult { attempt, result: result.clone(), outcome: outcome_message.clone() }
+        } else {
+            AgentEffect::Send(outcome_message.clone())
         });
         self.unacknowledged_bytes += result.len() as u64;
         self.unacknowledged.insert(attempt, FinishedAttempt { task, result, outcome_message, origin });

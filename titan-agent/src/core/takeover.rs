@@ -27,9 +27,10 @@ impl Agent {
 
     /// Returns the attempts that a new manager can adopt, with their tasks and states.
     pub fn held_attempts(&self) -> Vec<(AttemptId, TaskId, HeldAttemptState)> {
-        let running_attempts = self.running.iter().map(|(attempt, running)| match self.stopping.contains(attempt) {
-            true => (*attempt, running.task, HeldAttemptState::Stopping),
-            false => (*attempt, running.task, HeldAttemptState::Running),
+        let running_attempts = self.running.iter().map(|(attempt, running)| {
+            let state =
+                if self.stopping.contains(attempt) { HeldAttemptState::Stopping } else { HeldAttemptState::Running };
+            (*attempt, running.task, state)
         });
         let finished_attempts =
             self.unacknowledged.iter().map(|(attempt, finished)| (*attempt, finished.task, HeldAttemptState::Finished));

@@ -46,9 +46,10 @@ pub(super) fn build_program<'e>(
         environment: environment.entries().map_err(|error| AttemptOutcome::failed(error.to_string()))?,
         working_dir: working_dir.map(to_c_string),
         stdin: open_stdin(attempt, working_dir)?,
-        outputs: match attempt.job.spec.captures_output {
-            true => [Redirect::Pipe, Redirect::Pipe],
-            false => [Redirect::Null, Redirect::Null],
+        outputs: if attempt.job.spec.captures_output {
+            [Redirect::Pipe, Redirect::Pipe]
+        } else {
+            [Redirect::Null, Redirect::Null]
         },
         open_file_limit: fd_limit::original_limit(),
         nice_increment: attempt.job.spec.nice,
@@ -121,11 +122,10 @@ fn resolve_program(
     let search_path = environment.get("PATH").unwrap_or(OsStr::new(DEFAULT_PATH));
     let lookup = |name: &CStr| {
         let name = OsStr::from_bytes(name.to_bytes());
-        match name.as_bytes().contains(&b'/') {
-            true if working_dir.join(name).exists() => Ok(to_c_string(name)),
-            true => Err(ProgramLookupError::NotFound),
-            false => attempt.job.program_cache.lookup(name, search_path, working_dir).map(to_c_string),
+        if !name.as_bytes().contains(&b'/') {
+            return attempt.job.program_cache.lookup(name, search_path, working_dir).map(to_c_string);
         }
+        if working_dir.join(name).exists() { Ok(to_c_string(name)) } else { Err(ProgramLookupError::NotFound) }
     };
     // Case 1: a `/bin/sh -c` script calls an exported function.
     let calls_exported_function = shell::extract_script(args.iter().map(CString::as_bytes)).is_some_and(|script| {

@@ -67,13 +67,12 @@ pub(super) fn send(
     }
     let open_output = output_paths.iter().find(|relative_path| open_paths.is_writable(relative_path)).cloned();
     // The manager adds a reserved input path to request build caches, such as `target/`, for use by dependent tasks.
-    let mut sendable_caches = match attempt.inputs.task_inputs.iter().any(|input| input.path == CACHE_REQUEST_PATH) {
-        true => {
-            build_caches::select_sendable(&workspace.path, changes, &attempt.host.sent_build_cache_bytes, |message| {
-                attempt.warn(message);
-            })
-        }
-        false => BTreeMap::new(),
+    let mut sendable_caches = if attempt.inputs.task_inputs.iter().any(|input| input.path == CACHE_REQUEST_PATH) {
+        build_caches::select_sendable(&workspace.path, changes, &attempt.host.sent_build_cache_bytes, |message| {
+            attempt.warn(message);
+        })
+    } else {
+        BTreeMap::new()
     };
     sendable_caches.retain(|cache_root, _| !outside::is_mirrored(cache_root));
 
@@ -96,9 +95,12 @@ pub(super) fn send(
         }
         attempt.sink.write_record_blocking(channel, bytes, &is_stop_requested).inspect_err(|_| was_stopped = true)
     };
-    let is_output = |relative_path: &[u8]| match sends_all_changes {
-        true => changes.cache_roots.root_of(relative_path).is_none() && !outside::is_mirrored(relative_path),
-        false => !is_in_git_dir(relative_path) && outputs.iter().any(|output| output.covers(relative_path)),
+    let is_output = |relative_path: &[u8]| {
+        if sends_all_changes {
+            changes.cache_roots.root_of(relative_path).is_none() && !outside::is_mirrored(relative_path)
+        } else {
+            !is_in_git_dir(relative_path) && outputs.iter().any(|output| output.covers(relative_path))
+        }
     };
     let withheld_output =
         workspace.withheld_paths(changes).find(|relative_path| is_output(relative_path)).map(<[u8]>::to_vec);

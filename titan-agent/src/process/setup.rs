@@ -83,9 +83,10 @@ fn wait_for_exit(
         }
         let now = Instant::now();
         if abort_outcome.is_none() && (has_stop_request || now >= started + SETUP_TIMEOUT) {
-            abort_outcome = Some(match has_stop_request {
-                true => AttemptOutcome::Cancelled,
-                false => setup_failure(attempt, &format!(": timed out after {} s", SETUP_TIMEOUT.as_secs())),
+            abort_outcome = Some(if has_stop_request {
+                AttemptOutcome::Cancelled
+            } else {
+                setup_failure(attempt, &format!(": timed out after {} s", SETUP_TIMEOUT.as_secs()))
             });
             tree.terminate();
             kill_at = Some(now + KILL_GRACE_PERIOD);
@@ -109,9 +110,12 @@ fn run_script(
     if is_stop_requested(stop_pipe) {
         return Err(AttemptOutcome::Cancelled.into());
     }
-    let to_start_error = |error: io::Error| match is_resource_shortage(&error) {
-        true => CommandStartError::ResourceShortage(error),
-        false => AttemptOutcome::setup_failed(format!("cannot run setup on {}: {error}", attempt.host.name)).into(),
+    let to_start_error = |error: io::Error| {
+        if is_resource_shortage(&error) {
+            CommandStartError::ResourceShortage(error)
+        } else {
+            AttemptOutcome::setup_failed(format!("cannot run setup on {}: {error}", attempt.host.name)).into()
+        }
     };
     attempt.host.scratch.evictor.keep_headroom(0);
     let scratch_dir = attempt.host.scratch.ensure_primary_dir().map_err(to_start_error)?;

@@ -36,9 +36,12 @@ impl ChunkWriter {
         if inputs.stdin_segments.is_empty() {
             return Ok(None);
         }
-        let ranges = open_ranges(inputs).map_err(|error| match is_resource_shortage(&error) {
-            true => CommandStartError::ResourceShortage(error),
-            false => AttemptOutcome::inputs_changed(format_read_error(&error)).into(),
+        let ranges = open_ranges(inputs).map_err(|error| {
+            if is_resource_shortage(&error) {
+                CommandStartError::ResourceShortage(error)
+            } else {
+                AttemptOutcome::inputs_changed(format_read_error(&error)).into()
+            }
         })?;
         let (stdin, pipe_writer) = io::pipe().map_err(CommandStartError::ResourceShortage)?;
         titan_platform::fs::enlarge_pipe(pipe_writer.as_fd(), PIPE_CAPACITY_BYTES);

@@ -48,9 +48,10 @@ pub(super) fn logout_policy(can_create_scope: impl FnOnce() -> bool) -> (Option<
     if std::env::var_os("XDG_SESSION_ID").is_none() {
         return (None, false);
     }
-    let user = match rustix::process::getuid().is_root() {
-        true => "root".to_owned(),
-        false => std::env::var("LOGNAME").or_else(|_| std::env::var("USER")).unwrap_or_default(),
+    let user = if rustix::process::getuid().is_root() {
+        "root".to_owned()
+    } else {
+        std::env::var("LOGNAME").or_else(|_| std::env::var("USER")).unwrap_or_default()
     };
     let config = LogindConfig::load(Path::new("/"));
     let needs_scope = config.kills_processes_of(&user) && can_create_scope();

@@ -70,11 +70,10 @@ impl LogindConfig {
     /// Returns true if logind kills the processes of `user` when the user's login session ends.
     pub(super) fn kills_processes_of(&self, user: &str) -> bool {
         let contains_user = |users: &[String]| users.iter().any(|name| name == user);
-        match contains_user(&self.kill_exclude_users) {
-            true => false,
-            false if self.kill_only_users.is_empty() => self.kill_user_processes,
-            false => contains_user(&self.kill_only_users),
+        if contains_user(&self.kill_exclude_users) {
+            return false;
         }
+        if self.kill_only_users.is_empty() { self.kill_user_processes } else { contains_user(&self.kill_only_users) }
     }
 
     /// Returns how long after the user's last logout an agent is killed, or `None` if it survives.
@@ -82,11 +81,13 @@ impl LogindConfig {
     /// `is_lingering` is the result of [`is_lingering`]. `has_scope` is true if the agent runs in a scope unit of the
     /// user's systemd instance instead of in a login session.
     pub(super) fn logout_kill_delay(&self, user: &str, is_lingering: bool, has_scope: bool) -> Option<Duration> {
-        match has_scope {
-            _ if !self.kills_processes_of(user) => None,
-            false => Some(Duration::ZERO),
-            true => self.user_stop_delay.filter(|_| !is_lingering),
+        if !self.kills_processes_of(user) {
+            return None;
         }
+        if !has_scope {
+            return Some(Duration::ZERO);
+        }
+        if is_lingering { None } else { self.user_stop_delay }
     }
 }
 

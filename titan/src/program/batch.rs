@@ -233,9 +233,10 @@ impl Batch {
             destination,
         };
         let outcome = run_outside_runtime(|| block_on(request.run()))?;
-        match outcome.errors.is_empty() {
-            true => Ok(outcome.fetched_attempts.into_iter().map(|attempt| attempt.directory).collect()),
-            false => Err(Error::hosts(outcome.errors.join("; "))),
+        if outcome.errors.is_empty() {
+            Ok(outcome.fetched_attempts.into_iter().map(|attempt| attempt.directory).collect())
+        } else {
+            Err(Error::hosts(outcome.errors.join("; ")))
         }
     }
 

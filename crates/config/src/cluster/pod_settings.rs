@@ -117,9 +117,12 @@ fn apply_setting(pod: &mut Pod, key: &str, value: &str) -> Result<(), PodSetting
     let parse_count = |min: u32, max: u32| {
         value.parse().ok().filter(|count| (min..=max).contains(count)).ok_or(PodSettingError::InvalidCount { min, max })
     };
-    let parse_name = || match value.is_empty() || value.starts_with('-') || value.contains(char::is_control) {
-        true => Err(PodSettingError::Expected("a name")),
-        false => Ok(Some(value.to_owned())),
+    let parse_name = || {
+        if value.is_empty() || value.starts_with('-') || value.contains(char::is_control) {
+            Err(PodSettingError::Expected("a name"))
+        } else {
+            Ok(Some(value.to_owned()))
+        }
     };
     let parse_cpus = || millicpus(value).ok_or(PodSettingError::Expected("a number of CPUs, such as 4 or 500m"));
     match key {

@@ -391,9 +391,10 @@ impl Template {
     /// Expands the template into a path. If the template is a glob, the values are escaped so that they match
     /// literally.
     pub fn expand_path(&self, values: &[Vec<u8>], task_number: u64) -> Vec<u8> {
-        match self.has_glob() {
-            true => self.expand_with(values, task_number, |_, values| escape_glob(&values.join(&b' '))).text,
-            false => self.expand_text(values, task_number),
+        if self.has_glob() {
+            self.expand_with(values, task_number, |_, values| escape_glob(&values.join(&b' '))).text
+        } else {
+            self.expand_text(values, task_number)
         }
     }
 

@@ -106,9 +106,10 @@ fn quote_word(word: &[u8]) -> Vec<u8> {
 /// `sh -c`.
 pub fn format_script(script: &[u8]) -> Vec<u8> {
     let script = script.trim_ascii_end();
-    match script.contains(&b'\n') {
-        false => script.to_vec(),
-        true => join_quoted(&[b"sh".to_vec(), b"-c".to_vec(), script.to_vec()]),
+    if script.contains(&b'\n') {
+        join_quoted(&[b"sh".to_vec(), b"-c".to_vec(), script.to_vec()])
+    } else {
+        script.to_vec()
     }
 }
 

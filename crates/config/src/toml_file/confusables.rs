@@ -39,12 +39,12 @@ fn diagnose_char(text: &str, offset: usize, c: char) -> Option<SpannedError> {
         |length, message, hint| SpannedError { span: offset..offset + length, message, hint, related: None };
     if is_confusable_space(c) {
         let length = rest.find(|c| !is_confusable_space(c)).unwrap_or(rest.len());
-        let (message, hint) = match c.is_whitespace() {
-            true if matches!(c, '\u{a0}' | '\u{2007}' | '\u{202f}') => {
-                ("unexpected no-break space", "replace it with a regular space")
-            }
-            true => ("unexpected Unicode whitespace character", "replace it with a regular space"),
-            false => ("unexpected invisible character", "remove this character"),
+        let (message, hint) = if matches!(c, '\u{a0}' | '\u{2007}' | '\u{202f}') {
+            ("unexpected no-break space", "replace it with a regular space")
+        } else if c.is_whitespace() {
+            ("unexpected Unicode whitespace character", "replace it with a regular space")
+        } else {
+            ("unexpected invisible character", "remove this character")
         };
         return Some(make_error(length, message.to_owned(), hint.to_owned()));
     }

@@ -83,9 +83,12 @@ fn unit_length_ns(unit: &str) -> Result<u128, UnitErrorKind> {
     let singular = lowercase.strip_suffix('s').unwrap_or(&lowercase);
     let alias_ns =
         UNIT_ALIASES.iter().find(|(name, _)| *name == singular).and_then(|(_, symbol)| symbol_length_ns(symbol));
-    alias_ns.ok_or_else(|| match unit.starts_with(':') {
-        true => UnitErrorKind::ClockFormat,
-        false => unknown_unit_error(unit, &UNITS.map(|(name, _)| name)),
+    alias_ns.ok_or_else(|| {
+        if unit.starts_with(':') {
+            UnitErrorKind::ClockFormat
+        } else {
+            unknown_unit_error(unit, &UNITS.map(|(name, _)| name))
+        }
     })
 }
 

@@ -91,15 +91,14 @@ impl SshMaster {
             );
         };
         prompt.mark_finished();
-        match login_result? {
-            true => {
-                master.register(&control_dir).await;
-                Ok(master)
-            }
-            false => rejection_error(
+        if login_result? {
+            master.register(&control_dir).await;
+            Ok(master)
+        } else {
+            rejection_error(
                 "the login failed at the ssh prompt".to_owned(),
                 format!("to test the login, run: ssh {destination_args} true"),
-            ),
+            )
         }
     }
 

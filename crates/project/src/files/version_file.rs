@@ -59,10 +59,13 @@ pub(super) fn input_file_for_version(
     }
     match version.content {
         CommittedContent::Deleted | CommittedContent::Omitted => Ok(removal_entry(task_path)),
-        CommittedContent::Directory | CommittedContent::UnchangedDirectory => match local_path.is_dir() {
-            true => to_input_file(local_path, local_path.metadata()).map(with_version_attributes),
-            false => Ok(with_version_attributes(input_file_without_source(default_entry, InputFileKind::Directory))),
-        },
+        CommittedContent::Directory | CommittedContent::UnchangedDirectory => {
+            if local_path.is_dir() {
+                to_input_file(local_path, local_path.metadata()).map(with_version_attributes)
+            } else {
+                Ok(with_version_attributes(input_file_without_source(default_entry, InputFileKind::Directory)))
+            }
+        }
         CommittedContent::Symlink(blob) | CommittedContent::UnchangedSymlink(blob) => {
             let target =
                 fs::read(hasher.version_store.path(blob)).map_err(|error| InputError::unreadable(local_path, error))?;

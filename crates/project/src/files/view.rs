@@ -114,9 +114,10 @@ impl InputView {
     /// Inherits the outputs of the jobs that the task declares as inputs. A `--sync` task inherits the outputs of all
     /// its predecessors.
     fn inherit_versions_from_jobs(&mut self, task: TaskId, task_files: &TaskFiles, version_index: &VersionIndex) {
-        let jobs: Vec<JobId> = match task_files.is_synced {
-            true => version_index.order.ancestors(task.job).keys().copied().collect(),
-            false => task_files.input_jobs.clone(),
+        let jobs: Vec<JobId> = if task_files.is_synced {
+            version_index.order.ancestors(task.job).keys().copied().collect()
+        } else {
+            task_files.input_jobs.clone()
         };
         let job_versions = jobs
             .into_iter()

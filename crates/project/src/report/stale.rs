@@ -41,10 +41,7 @@ impl<'a> StaleSearch<'a> {
         let max_depth = if pattern.windows(2).any(|pair| pair == b"**") { usize::MAX } else { depth(pattern) };
         let pattern = OutputPattern { text: pattern.to_vec(), is_glob: true };
         // Start in `out` both for the glob `out/*.png` and for the literal path `out`.
-        let start_dir = match has_glob(&pattern.text) {
-            true => pattern.base_dir(),
-            false => unescape_glob(&pattern.text),
-        };
+        let start_dir = if has_glob(&pattern.text) { pattern.base_dir() } else { unescape_glob(&pattern.text) };
         // An optional output that its task has left out may be a file.
         let is_file = !has_glob(&pattern.text) && resolve_path(self.root, path_from_bytes(&start_dir)).is_file();
         if is_file && !self.version_index.has_authored_commit_at(&start_dir) {

@@ -83,9 +83,10 @@ pub(super) fn check_satisfiable(
         let resources = BTreeMap::from([(name.clone(), *count)]);
         let available_count =
             |capacity: &WorkerCapacity| -> u64 { capacity.resources.get(name).copied().unwrap_or(0).into() };
-        let hint = match hosts.iter().any(|host| available_count(&host.capacity) > 0) {
-            true => largest_host_hint(hosts, available_count, |count| count.to_string()),
-            false => format!("declare host resources in the cluster file: resources = {{ {name} = {count} }}"),
+        let hint = if hosts.iter().any(|host| available_count(&host.capacity) > 0) {
+            largest_host_hint(hosts, available_count, |count| count.to_string())
+        } else {
+            format!("declare host resources in the cluster file: resources = {{ {name} = {count} }}")
         };
         (
             spans.value_span("resources"),

@@ -230,12 +230,13 @@ fn read_ports(section: &mut SectionReader<'_, '_>) -> Vec<ServicePort> {
         let is_valid_name = name.starts_with(|c: char| c.is_ascii_lowercase())
             && name.bytes().all(|b| b.is_ascii_lowercase() || b.is_ascii_digit() || b == b'_');
         if !is_valid_name || ports.iter().any(|port| port.name == name) {
-            let (message, hint) = match name.is_empty() {
-                true => ("port has no name".to_owned(), PORTS_HINT),
-                false => (
+            let (message, hint) = if name.is_empty() {
+                ("port has no name".to_owned(), PORTS_HINT)
+            } else {
+                (
                     format!("invalid or duplicate port name '{}'", shorten(&name)),
                     "use a unique name of lowercase letters, digits and '_'",
-                ),
+                )
             };
             section.errors().add(span.clone(), message, hint);
         }
@@ -312,9 +313,10 @@ impl RawProbe {
         Self {
             port: table.string("port"),
             http_path: table.parse_with("http", |path| {
-                match path.starts_with('/') && !path.contains(char::is_whitespace) {
-                    true => Ok(path.to_owned()),
-                    false => Err(ValueError::new("not a URL path", "expected a path such as \"/health\"")),
+                if path.starts_with('/') && !path.contains(char::is_whitespace) {
+                    Ok(path.to_owned())
+                } else {
+                    Err(ValueError::new("not a URL path", "expected a path such as \"/health\""))
                 }
             }),
             expected_status: table.integer("status", 100..=599).unwrap_or(0) as u16,

@@ -235,9 +235,10 @@ fn parse_service_placeholder(
             return Ok(Some(Placeholder::Address));
         }
         if let Some(port) = placeholder_text.strip_prefix("port.") {
-            return match ports.iter().any(|declared_port| declared_port == port) {
-                true => Ok(Some(Placeholder::Port(port.to_owned()))),
-                false => Err(unknown_name_error("port", port, ports.iter().map(String::as_str).collect())),
+            return if ports.iter().any(|declared_port| declared_port == port) {
+                Ok(Some(Placeholder::Port(port.to_owned())))
+            } else {
+                Err(unknown_name_error("port", port, ports.iter().map(String::as_str).collect()))
             };
         }
     }

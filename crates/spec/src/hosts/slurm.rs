@@ -42,8 +42,9 @@ fn expand_node_list(node_list: &str) -> Result<Vec<String>, HostError> {
     let output =
         scontrol.args(["show", "hostnames", node_list]).stdin(Stdio::null()).output().map_err(HostError::Scontrol)?;
     let nodes: Vec<String> = String::from_utf8_lossy(&output.stdout).lines().map(str::to_owned).collect();
-    match nodes.is_empty() {
-        false => Ok(nodes),
-        true => Err(HostError::NoNodes { stderr: printable(String::from_utf8_lossy(&output.stderr).trim()) }),
+    if nodes.is_empty() {
+        Err(HostError::NoNodes { stderr: printable(String::from_utf8_lossy(&output.stderr).trim()) })
+    } else {
+        Ok(nodes)
     }
 }

@@ -47,9 +47,10 @@ impl PerturbationReference {
     pub(super) fn finish_escaped(&self, pixel: &DeepPixel, max_iterations: u32, cancel: &CancelFlag) -> EscapeResult {
         let point = self.round(pixel);
         let is_certain = point.magnitude_squared() > BAILOUT_SQUARED + CIRCLE_TOLERANCE && point.was_clearly_inside();
-        match is_certain || self.orbit.arithmetic == Arithmetic::Format3 {
-            true => self.smooth(pixel, max_iterations),
-            false => self.iterate_with_precise_test(pixel.c, max_iterations, cancel),
+        if is_certain || self.orbit.arithmetic == Arithmetic::Format3 {
+            self.smooth(pixel, max_iterations)
+        } else {
+            self.iterate_with_precise_test(pixel.c, max_iterations, cancel)
         }
     }
 
@@ -57,9 +58,10 @@ impl PerturbationReference {
     /// unnoticed.
     pub(super) fn finish_bounded(&self, pixel: &DeepPixel, max_iterations: u32, cancel: &CancelFlag) -> EscapeResult {
         let is_certain = self.round(pixel).was_clearly_inside() || !self.is_outside(pixel.z, pixel.orbit_index);
-        match is_certain || self.orbit.arithmetic == Arithmetic::Format3 {
-            true => EscapeResult::interior(max_iterations),
-            false => self.iterate_with_precise_test(pixel.c, max_iterations, cancel),
+        if is_certain || self.orbit.arithmetic == Arithmetic::Format3 {
+            EscapeResult::interior(max_iterations)
+        } else {
+            self.iterate_with_precise_test(pixel.c, max_iterations, cancel)
         }
     }
 

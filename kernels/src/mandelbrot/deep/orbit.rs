@@ -213,9 +213,10 @@ impl ReferenceOrbit {
         {
             let factors = (*start..self.last_index()).map(|index| self.scaled_point(index).mul_pow2(1));
             let multiplier = factors.fold(ScaledComplex::ONE, ScaledComplex::mul);
-            match self.arithmetic == Arithmetic::Current && ScaledComplex::ONE.is_smaller_than(multiplier) {
-                true => self.checkpoint = None,
-                false => self.cycle_start = Some(*start),
+            if self.arithmetic == Arithmetic::Current && ScaledComplex::ONE.is_smaller_than(multiplier) {
+                self.checkpoint = None;
+            } else {
+                self.cycle_start = Some(*start);
             }
         } else if self.last_index().is_power_of_two() {
             self.checkpoint = Some((z.clone(), self.last_index()));
@@ -225,9 +226,10 @@ impl ReferenceOrbit {
     /// Returns ±Z - 2 for the point Z at `index`, where the sign is that of Re Z.
     pub(super) fn tip_offset(&self, index: usize) -> ScaledComplex {
         let [re, im] = self.points[index];
-        match is_near_tip([re, im]) {
-            true => find_by_index(&self.tip_offsets, index),
-            false => ScaledComplex::new(re.abs() - 2.0, im * re.signum(), 0),
+        if is_near_tip([re, im]) {
+            find_by_index(&self.tip_offsets, index)
+        } else {
+            ScaledComplex::new(re.abs() - 2.0, im * re.signum(), 0)
         }
     }
 

@@ -102,11 +102,10 @@ impl ImageParams {
         let too_short_error = ParamsError::TooShort { minimum: HEADER_BYTES, actual: bytes.len() };
         let (header, mut tail) = bytes.split_first_chunk::<HEADER_BYTES>().ok_or(too_short_error)?;
         let magic = read_field(header, 0);
-        let palette = match magic == GRADIENT_MAGIC {
-            true => {
-                PaletteSource::Custom(decode_stops(&mut tail).ok_or(ParamsError::InvalidField { field: "gradient" })?)
-            }
-            false => PaletteSource::Builtin(decode_index(header[48], palettes::BUILTIN_NAMES.len(), "palette")?),
+        let palette = if magic == GRADIENT_MAGIC {
+            PaletteSource::Custom(decode_stops(&mut tail).ok_or(ParamsError::InvalidField { field: "gradient" })?)
+        } else {
+            PaletteSource::Builtin(decode_index(header[48], palettes::BUILTIN_NAMES.len(), "palette")?)
         };
         // Only four flag bits are defined, so a valid flags byte is less than 16.
         let flags = decode_index(header[49], 16, "flag")? as u8;

@@ -196,9 +196,10 @@ impl VideoParams {
 
     /// Decodes a stored frame to the video's YUV planes.
     pub(super) fn png_to_yuv(&self, png: &[u8]) -> io::Result<Vec<u8>> {
-        match self.outputs.has_frame_files {
-            true => Ok(self.frame_to_yuv(in_memory_png::read(png, self.pixels_per_frame() * RGB_BYTES)?.as_chunks().0)),
-            false => in_memory_png::read(png, self.yuv_frame_bytes()),
+        if self.outputs.has_frame_files {
+            Ok(self.frame_to_yuv(in_memory_png::read(png, self.pixels_per_frame() * RGB_BYTES)?.as_chunks().0))
+        } else {
+            in_memory_png::read(png, self.yuv_frame_bytes())
         }
     }
 

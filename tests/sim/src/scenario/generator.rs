@@ -192,9 +192,10 @@ fn generate_jobs(rng: &mut SeededRng, total_slots: u32) -> Vec<JobPlan> {
         let has_dependency = jobs.last().is_some_and(|job| job.kind == JobKind::Service || rng.percent_chance(60));
         jobs.push(JobPlan {
             kind: if rng.percent_chance(20) { JobKind::Idempotent } else { JobKind::SideEffects },
-            source: match job_count == 1 && jobs.is_empty() {
-                true => rng.pick(&[ValueSource::Array, ValueSource::Arguments, ValueSource::File]),
-                false => ValueSource::Array,
+            source: if job_count == 1 && jobs.is_empty() {
+                rng.pick(&[ValueSource::Array, ValueSource::Arguments, ValueSource::File])
+            } else {
+                ValueSource::Array
             },
             retries: rng.pick(&[0, 1, 2]),
             dependency: has_dependency.then(|| jobs.len() - 1),
@@ -258,9 +259,10 @@ fn generate_schedule(rng: &mut SeededRng, host_count: usize, has_only_services: 
     }
     for _ in 0..rng.pick(&[0, 0, 1, 1, 2, 2, 3, 5]) {
         // Half of the faults follow another step closely, to hit handovers and recoveries.
-        let offset = match rng.percent_chance(50) {
-            true => rng.pick(&schedule).0 + rng.millis_between(1, 1_500),
-            false => rng.millis_between(1, 9_000),
+        let offset = if rng.percent_chance(50) {
+            rng.pick(&schedule).0 + rng.millis_between(1, 1_500)
+        } else {
+            rng.millis_between(1, 9_000)
         };
         schedule.push((offset, generate_fault(rng, host_count)));
     }

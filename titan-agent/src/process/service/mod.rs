@@ -43,9 +43,10 @@ impl ServiceReplica {
         // Remove the entry, so that these ports are not tried again if the replica fails to become ready on them.
         let previous_ports = lock(&PREVIOUS_PORTS).remove(&task).unwrap_or_default();
 
-        let address = match service.is_remotely_reachable {
-            true => addresses::local_addresses().into_iter().next().unwrap_or(IpAddr::V4(Ipv4Addr::LOCALHOST)),
-            false => IpAddr::V4(Ipv4Addr::LOCALHOST),
+        let address = if service.is_remotely_reachable {
+            addresses::local_addresses().into_iter().next().unwrap_or(IpAddr::V4(Ipv4Addr::LOCALHOST))
+        } else {
+            IpAddr::V4(Ipv4Addr::LOCALHOST)
         };
         let assign_port = |port: &ServicePort| -> Result<(String, u16), AttemptOutcome> {
             // Port number 0 requests any free port. For a fixed number, only check that the port is free.

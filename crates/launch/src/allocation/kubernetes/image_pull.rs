@@ -34,9 +34,12 @@ pub(super) fn failure_state(image: &str, reason: &str, message: &str) -> Option<
     // If the user omits the image after `--kubernetes`, their command is mistaken for the image. A name without a tag,
     // registry or digest suggests this mistake.
     let looks_like_command = !image.contains([':', '/', '@']);
-    let choose_hint = |default_hint| match looks_like_command {
-        true => "the image comes before the command, as in: --kubernetes python:3.13 COMMAND",
-        false => default_hint,
+    let choose_hint = |default_hint| {
+        if looks_like_command {
+            "the image comes before the command, as in: --kubernetes python:3.13 COMMAND"
+        } else {
+            default_hint
+        }
     };
     let permanent_failure =
         |cause: &str| stuck_state(cause, choose_hint("check the image's name and the template's imagePullSecrets"));

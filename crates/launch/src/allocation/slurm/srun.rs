@@ -233,11 +233,10 @@ impl Allocator for SrunLauncher {
     }
 
     fn kill<'a>(&'a self, context: &'a LaunchContext) -> BoxFuture<'a, bool> {
-        match self.runs_as_step() {
-            true => {
-                Box::pin(async { matches!(timeout(STEP_EXIT_TIMEOUT, self.kill_steps(context)).await, Ok(Ok(()))) })
-            }
-            false => self.sbatch_launcher.kill(context),
+        if self.runs_as_step() {
+            Box::pin(async { matches!(timeout(STEP_EXIT_TIMEOUT, self.kill_steps(context)).await, Ok(Ok(()))) })
+        } else {
+            self.sbatch_launcher.kill(context)
         }
     }
 

@@ -47,9 +47,10 @@ pub(super) async fn install(context: &BuildContext<'_>, source_dir: &Path, tree:
     let pyproject = read_toml(&source_dir.join(PYPROJECT_TOML))?;
     let is_in_project = source_dir.starts_with(&dependencies.project_root);
     // Use a wheel for meson-python, whose editable installs run the compiler on import.
-    let result = match is_in_project && get_str(&pyproject, "build-system.build-backend") != Some("mesonpy") {
-        true => build.install_editable().await,
-        false => build.install_wheel().await,
+    let result = if is_in_project && get_str(&pyproject, "build-system.build-backend") != Some("mesonpy") {
+        build.install_editable().await
+    } else {
+        build.install_wheel().await
     };
     if let Err(error) = result {
         let message = format!("cannot build the package in {}: {}", source_dir.display(), error.problem);

@@ -166,14 +166,13 @@ impl PythonDependencies {
         let workspace =
             pyproject::find_workspace(dependency_dir).filter(|_| has_file(PYPROJECT_TOML)).unwrap_or_default();
         // A `uv.lock` in a parent workspace overrides these files; see `has_uv_lock` below.
-        let input_files_in_dir = match has_file(UV_LOCK) && has_file(PYPROJECT_TOML) {
-            true => vec![UV_LOCK],
-            false => {
-                [(PYPROJECT_TOML, pyproject.get("project").is_some()), (REQUIREMENTS_TXT, has_file(REQUIREMENTS_TXT))]
-                    .into_iter()
-                    .filter_map(|(name, is_used)| is_used.then_some(name))
-                    .collect()
-            }
+        let input_files_in_dir = if has_file(UV_LOCK) && has_file(PYPROJECT_TOML) {
+            vec![UV_LOCK]
+        } else {
+            [(PYPROJECT_TOML, pyproject.get("project").is_some()), (REQUIREMENTS_TXT, has_file(REQUIREMENTS_TXT))]
+                .into_iter()
+                .filter_map(|(name, is_used)| is_used.then_some(name))
+                .collect()
         };
         let uv_sources = get(&pyproject, "tool.uv.sources").and_then(Value::as_table);
         let uv_source_paths = uv_sources.into_iter().flatten().filter_map(|(_, source)| get_str(source, "path"));

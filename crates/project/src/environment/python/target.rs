@@ -42,9 +42,10 @@ impl PythonTarget {
     /// version, operating system or architecture than this target's.
     pub(super) fn can_load_wheel(&self, tag: &str) -> bool {
         let abis = ["none".to_owned(), "abi3".to_owned(), format!("cp{}", self.major_minor_version().replace('.', ""))];
-        let platform_tag = match self.platform.ends_with("darwin") {
-            true => "macosx".to_owned(),
-            false => format!("linux_{}", self.platform.split('-').next().unwrap_or_default()),
+        let platform_tag = if self.platform.ends_with("darwin") {
+            "macosx".to_owned()
+        } else {
+            format!("linux_{}", self.platform.split('-').next().unwrap_or_default())
         };
         abis.iter().any(|abi| tag.contains(&format!("-{abi}-{platform_tag}")))
     }
