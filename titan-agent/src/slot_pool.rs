@@ -272,7 +272,9 @@ impl SlotPoolShared {
         let shared = Arc::clone(self);
         let thread_main = move || shared.run_thread(slot);
         match thread::Builder::new().name((self.thread_name)(slot)).stack_size(self.stack_bytes).spawn(thread_main) {
-            Ok(_) => drop(state.thread_slots.insert(slot)),
+            Ok(_) => {
+                state.thread_slots.insert(slot);
+            }
             Err(error) => state.record_shortage(&error),
         }
     }

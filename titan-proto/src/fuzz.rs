@@ -169,7 +169,9 @@ fn check_message_round_trip<T: Serialize + DeserializeOwned>() {
             Ok(message) => {
                 assert_eq!(codec::encode(&message).expect("a decoded message is within the size limit"), bytes);
             }
-            Err(error) => drop(error.to_string()),
+            Err(error) => {
+                let _ = error.to_string();
+            }
         }
     });
 }

@@ -88,7 +88,9 @@ impl Screen {
                 self.apply_control_sequence(parameters, chars.next().unwrap_or_default());
             }
             // A window title or a link's target. If it is unterminated, it must not hide the following lines.
-            Some(']' | 'P' | 'X' | '^' | '_') => _ = take_prefix(chars, |c| !matches!(c, BELL | ESCAPE | '\n')),
+            Some(']' | 'P' | 'X' | '^' | '_') => {
+                take_prefix(chars, |c| !matches!(c, BELL | ESCAPE | '\n'));
+            }
             Some('7') => self.apply_control_sequence("", 's'),
             Some('8') => self.apply_control_sequence("", 'u'),
             _ => {}

@@ -93,7 +93,9 @@ pub fn age(metadata: &Metadata) -> Duration {
 /// Removes a file or directory tree, even if a task has made its directories unwritable. Errors are ignored.
 pub fn force_remove(path: &Path) {
     match fs::symlink_metadata(path) {
-        Ok(metadata) if !metadata.is_dir() => drop(fs::remove_file(path)),
+        Ok(metadata) if !metadata.is_dir() => {
+            let _ = fs::remove_file(path);
+        }
         Ok(_) if fs::remove_dir_all(path).is_err() => {
             make_accessible(path);
             let _ = fs::remove_dir_all(path);

@@ -29,7 +29,9 @@ pub fn normalize(path: &Path) -> PathBuf {
     let mut normalized = PathBuf::new();
     for component in path.components() {
         match component {
-            Component::ParentDir => drop(normalized.pop()),
+            Component::ParentDir => {
+                normalized.pop();
+            }
             component => normalized.push(component),
         }
     }

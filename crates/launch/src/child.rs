@@ -121,7 +121,9 @@ impl Drop for ChildGuard {
         let pid = self.child.as_ref().and_then(Child::id).and_then(|pid| Pid::from_raw(i32::try_from(pid).ok()?));
         let Some(pid) = pid else { return };
         match self.stop_mode {
-            StopMode::Kill => drop(kill_process_group(pid, Signal::KILL)),
+            StopMode::Kill => {
+                let _ = kill_process_group(pid, Signal::KILL);
+            }
             StopMode::Graceful => self.terminate(pid),
         }
     }

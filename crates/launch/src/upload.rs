@@ -257,7 +257,9 @@ mod tests {
             assert_eq!(chunk.len(), header_len + 1 + header[0].parse::<usize>().unwrap());
             let previous_len = received.len();
             match header[1] {
-                "gzip" => drop(MultiGzDecoder::new(&chunk[header_len + 1..]).read_to_end(&mut received).unwrap()),
+                "gzip" => {
+                    MultiGzDecoder::new(&chunk[header_len + 1..]).read_to_end(&mut received).unwrap();
+                }
                 _ => received.extend(&chunk[header_len + 1..]),
             }
             let expected_cksum = (received.len() == bytes.len()).then(|| cksum(bytes).to_string());

@@ -252,7 +252,9 @@ impl FetchRequest<'_> {
                     }
                     inventory.connections.push((host.name.clone(), helper));
                 }
-                Err(error) => drop(inventory.unreachable_hosts.insert(host.name.clone(), error)),
+                Err(error) => {
+                    inventory.unreachable_hosts.insert(host.name.clone(), error);
+                }
             }
         }
     }

@@ -56,8 +56,12 @@ impl GpuInventory {
                     (section, inventory.has_vendor_tool) = (line, true);
                 }
                 ("[nvidia]", _) => inventory.devices.extend(parse_nvidia_device(line)),
-                ("[processes]", _) => drop(inventory.add_process(line)),
-                ("[mig]", _) => drop(mig_partitions.parse_line(line)),
+                ("[processes]", _) => {
+                    inventory.add_process(line);
+                }
+                ("[mig]", _) => {
+                    mig_partitions.parse_line(line);
+                }
                 ("[amd]" | "[amd-smi]" | "[amd-names]" | "[amd-ids]", _) => amd_tables.parse_line(line),
                 _ => {}
             }

@@ -57,7 +57,9 @@ pub fn has_glob(text: &[u8]) -> bool {
     while let Some(byte) = bytes.next() {
         let is_closed_by = |delimiter: u8| bytes.as_slice().contains(&delimiter);
         match byte {
-            b'\\' => drop(bytes.next()),
+            b'\\' => {
+                bytes.next();
+            }
             b'*' | b'?' => return true,
             // An unclosed bracket is a literal character.
             b'[' if is_closed_by(b']') => return true,

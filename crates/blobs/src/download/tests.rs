@@ -52,7 +52,9 @@ impl TestHost {
                     deliver(&mut downloader, &request, &reply);
                     events.extend(downloader.poll());
                 }
-                DownloadEvent::Finished { result, .. } => drop(result?),
+                DownloadEvent::Finished { result, .. } => {
+                    result?;
+                }
             }
         }
         assert_eq!(downloader.remaining_bytes(), 0);

@@ -321,7 +321,9 @@ impl<'t, 'e> SectionReader<'t, 'e> {
             }
             match scalar_text(value.get_ref()) {
                 Some(text) => match check_no_nul(&text) {
-                    Ok(()) => drop(variables.insert(name.get_ref().to_string(), text)),
+                    Ok(()) => {
+                        variables.insert(name.get_ref().to_string(), text);
+                    }
                     Err(reason) => {
                         self.errors.add(value.span(), format!("invalid environment variable: {reason}"), "");
                     }
@@ -352,7 +354,9 @@ impl<'t, 'e> SectionReader<'t, 'e> {
             }
             let number = integer_value(value.get_ref()).and_then(|number| u32::try_from(number).ok());
             match number.filter(|number| range.contains(number)) {
-                Some(number) => drop(counts.insert(name_text.to_string(), number)),
+                Some(number) => {
+                    counts.insert(name_text.to_string(), number);
+                }
                 None => {
                     let min = range.start();
                     let max = range.end();

@@ -128,8 +128,12 @@ impl TableSource<'_> {
         reader.make_strict();
         match position {
             HeaderPosition::FirstRow => {}
-            HeaderPosition::InComment { mark, index } => _ = reader.skip_comments(mark, Some(index))?,
-            HeaderPosition::BelowComments { mark } => _ = reader.skip_comments(mark, None)?,
+            HeaderPosition::InComment { mark, index } => {
+                reader.skip_comments(mark, Some(index))?;
+            }
+            HeaderPosition::BelowComments { mark } => {
+                reader.skip_comments(mark, None)?;
+            }
         }
         reader.ignore_later_rows_with(self.comment);
         Ok(reader)

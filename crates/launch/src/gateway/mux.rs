@@ -184,7 +184,9 @@ impl Mux {
                         credit.add_permits((byte_count as usize).min(WINDOW_BYTES - credit.available_permits()));
                     }
                 }
-                MuxFrame::Close(id) => drop(lock(&self.streams).remove(&id)),
+                MuxFrame::Close(id) => {
+                    lock(&self.streams).remove(&id);
+                }
                 MuxFrame::Keepalive => {}
                 MuxFrame::Control(message) => on_message(message),
             }

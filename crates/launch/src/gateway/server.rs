@@ -53,7 +53,9 @@ pub(super) async fn serve(reader: impl AsyncRead + Unpin, writer: impl AsyncWrit
             stop_senders.insert(process_id, stop_tx);
             process_tasks.spawn(boxed(spawn_process(mux.clone(), process_id, &script, stop_rx)));
         }
-        ProcessMessage::Stop { process_id } => drop(stop_senders.remove(&process_id)),
+        ProcessMessage::Stop { process_id } => {
+            stop_senders.remove(&process_id);
+        }
         ProcessMessage::Exited { .. } => {}
     };
     mux.run(frame_queue, reader, writer, on_message).await;

@@ -113,7 +113,9 @@ fn serve_uploads(
                 let library = &agent.libraries[index.parse::<usize>().unwrap()];
                 upload = Some(library.file.loaded_payload().unwrap().start_upload(UploadEncoding::Gzip));
             }
-            ["mark", "got"] => _ = upload.as_mut().unwrap().record_ack(chunk_time, UPLOAD_TIMEOUT),
+            ["mark", "got"] => {
+                let _ = upload.as_mut().unwrap().record_ack(chunk_time, UPLOAD_TIMEOUT);
+            }
             _ => continue,
         }
         let mut chunk = Vec::new();

@@ -392,8 +392,12 @@ impl InputWalker<'_> {
                     return Err(InputError::SameDestination { first, second, destination });
                 }
                 (Some(_), None) if !are_directories => return Ok(()),
-                (None, None) if is_conflict => _ = self.contested_paths.insert(file.task_path.clone()),
-                (None, Some(_)) => _ = self.contested_paths.remove(&file.task_path),
+                (None, None) if is_conflict => {
+                    self.contested_paths.insert(file.task_path.clone());
+                }
+                (None, Some(_)) => {
+                    self.contested_paths.remove(&file.task_path);
+                }
                 _ => {}
             }
         }

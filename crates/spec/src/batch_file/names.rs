@@ -102,7 +102,9 @@ fn index_by_name(
             errors.push(SpannedError { span: span.clone(), message, hint: "choose another name".to_owned(), related });
         }
         match definitions.entry(name) {
-            btree_map::Entry::Vacant(vacant) => drop(vacant.insert((index, span))),
+            btree_map::Entry::Vacant(vacant) => {
+                vacant.insert((index, span));
+            }
             btree_map::Entry::Occupied(existing) => {
                 let message = format!("duplicate job name '{}'", shorten(existing.key()));
                 let related = Some((existing.get().1.clone(), "first defined"));

@@ -130,7 +130,9 @@ impl OutputIndex {
             let path = output.local_path(&output.pattern.text).into_os_string().into_vec();
             self.add_dir_writer(&path, job_index);
             match self.first_writers.entry(path) {
-                hash_map::Entry::Vacant(vacant) => drop(vacant.insert((job_index, task_index))),
+                hash_map::Entry::Vacant(vacant) => {
+                    vacant.insert((job_index, task_index));
+                }
                 hash_map::Entry::Occupied(existing) => {
                     let (other_job, other_task) = self
                         .last_writers

@@ -269,7 +269,9 @@ fn report_cycle(entries: &[JobEntry], start: usize, is_sorted: &[bool], errors: 
         let next_job = upstream_jobs.find(|job| !is_sorted[*job]).expect("an unsorted job has an unsorted dependency");
         match path_positions.entry(next_job) {
             hash_map::Entry::Occupied(position) => break *position.get(),
-            hash_map::Entry::Vacant(vacant) => drop(vacant.insert(path.len())),
+            hash_map::Entry::Vacant(vacant) => {
+                vacant.insert(path.len());
+            }
         }
         path.push(next_job);
     };

@@ -145,7 +145,9 @@ fn split(script: &[u8], separators: &[u8]) -> Vec<Vec<u8>> {
                 word.extend(escape_glob(&bytes.by_ref().take_while(|next| *next != byte).collect::<Vec<_>>()));
             }
             b'\\' => word.extend(escape_glob(bytes.next().filter(|next| *next != b'\n').as_slice())),
-            b'#' if word.is_empty() => drop(bytes.find(|next| *next == b'\n')),
+            b'#' if word.is_empty() => {
+                bytes.find(|next| *next == b'\n');
+            }
             _ if byte.is_ascii_whitespace() || separators.contains(&byte) => {
                 let word = std::mem::take(&mut word);
                 if !word.is_empty() && !std::mem::take(&mut is_redirected) {

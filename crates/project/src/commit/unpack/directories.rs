@@ -57,7 +57,9 @@ impl ResultUnpacker<'_> {
                 continue;
             }
             match fs::create_dir(&directory) {
-                Ok(()) => _ = self.created_directories.insert(directory.clone()),
+                Ok(()) => {
+                    self.created_directories.insert(directory.clone());
+                }
                 Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(error),
                 // Another process created the directory concurrently.
                 Err(_) if is_directory() => {}
