@@ -291,7 +291,7 @@ impl FileEntry {
 
     /// Returns the cache directory that this entry marks, if it is a cache annotation.
     pub fn annotated_cache(&self) -> Option<&[u8]> {
-        self.path.strip_prefix(CACHE_ANNOTATION_PREFIX).filter(|_| self.kind == FileEntryKind::Directory)
+        if self.kind == FileEntryKind::Directory { self.path.strip_prefix(CACHE_ANNOTATION_PREFIX) } else { None }
     }
 
     /// Returns true if the entry is a removal, a cache annotation or a cache request ([`CACHE_REQUEST_PATH`]). These

@@ -389,7 +389,10 @@ impl Session {
     /// Sends as much queued bulk data as the pacer allows, unless earlier frames still await retransmission.
     fn transmit_bulk(&mut self, now: Timestamp, out: &mut Vec<u8>) {
         while self.in_flight_frame_count == self.unacked_frames.len() && out.len() < TARGET_WRITE_BYTES {
-            let Some(bulk) = self.bulk_queue.front_mut().filter(|_| !self.is_bulk_paused) else { return };
+            if self.is_bulk_paused {
+                return;
+            }
+            let Some(bulk) = self.bulk_queue.front_mut() else { return };
             let length = bulk.data.len().min(MAX_BULK_FRAME_BYTES);
             if length > 0 {
                 self.send_permission = self.pacer.try_send(now, self.next_sequence, STREAM_ID_BYTES + length);

@@ -82,7 +82,11 @@ impl Screen {
     /// Consumes what follows an escape character, by the syntax of ECMA-48.
     fn apply_escape_sequence(&mut self, chars: &mut Chars<'_>) {
         let intermediates = take_prefix(chars, |c| matches!(c, ' '..='/'));
-        match chars.next().filter(|_| intermediates.is_empty()) {
+        let final_char = chars.next();
+        if !intermediates.is_empty() {
+            return;
+        }
+        match final_char {
             Some('[') => {
                 let parameters = take_prefix(chars, |c| matches!(c, ' '..='?'));
                 self.apply_control_sequence(parameters, chars.next().unwrap_or_default());

@@ -153,7 +153,7 @@ pub fn pack_entry(
         _ => requested_mode,
     };
     let entry = FileEntry { path: rel_path.to_vec(), mode, mtime_ns, kind };
-    let encoded = encode_entry(&entry).filter(|_| entry.validation_error().is_none());
+    let encoded = if entry.validation_error().is_none() { encode_entry(&entry) } else { None };
     sink(CaptureChannel::Entry, &encoded.ok_or_else(|| with_path(io::Error::other("the path is too long")))?)?;
     let Some(mut file) = file else { return Ok(()) };
     let mut buffer = vec![0; CONTENT_RECORD_BYTES];

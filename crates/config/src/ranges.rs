@@ -46,8 +46,10 @@ fn expand_numbers(range_list: &str, max_count: usize) -> Result<Vec<String>, Ran
     let mut numbers = Vec::new();
     for range in range_list.split(',').map(str::trim) {
         let (first, last) = range.split_once('-').unwrap_or((range, range));
-        let parse =
-            |digits: &str| digits.parse::<u32>().ok().filter(|_| !digits.starts_with('+') && digits.len() <= 10);
+        let parse = |digits: &str| {
+            let is_plain_number = !digits.starts_with('+') && digits.len() <= 10;
+            if is_plain_number { digits.parse::<u32>().ok() } else { None }
+        };
         let (first_number, last_number) = parse(first).zip(parse(last)).ok_or(RangeError::Invalid)?;
         if first_number > last_number {
             return Err(RangeError::Descending { first: first.to_owned(), last: last.to_owned() });

@@ -77,7 +77,7 @@ impl StartupConfig {
             }
             let is_ultra_fractal_file =
                 Path::new(name).extension().is_some_and(|extension| extension.eq_ignore_ascii_case("ugr"));
-            let gradient = options.gradient.clone().filter(|_| is_ultra_fractal_file);
+            let gradient = if is_ultra_fractal_file { options.gradient.clone() } else { None };
             let colorizer = Colorizer::new(&build_plan_request([
                 ("palette", Some(resolve_option_value("palette", name)?)),
                 ("gradient", gradient.clone()),

@@ -250,9 +250,9 @@ pub fn install_hint(target: &str) -> String {
     // Prefer the script's absolute path in the source tree. That path still exists after `cargo install`, unless
     // Cargo's cache has been cleaned.
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(2).unwrap_or(Path::new("")).join(SCRIPT);
-    match script.to_str().filter(|_| script.is_file()) {
-        Some(script) => format!("build and install the agent: {} {architecture}", shell_quote(script)),
-        None => format!("build and install the agent in Titan's source directory: {SCRIPT} {architecture}"),
+    match script.to_str() {
+        Some(path) if script.is_file() => format!("build and install the agent: {} {architecture}", shell_quote(path)),
+        _ => format!("build and install the agent in Titan's source directory: {SCRIPT} {architecture}"),
     }
 }
 

@@ -120,15 +120,17 @@ impl FetchRequest<'_> {
                 sources
                     .host_index_by_attempt
                     .retain(|attempt, _| !previous_manifest.lines().any(|line| line == attempt.to_string()));
-                let skipped_archives = [
-                    sources
-                        .undelivered_archive
-                        .take_if(|_| previous_manifest.lines().any(|line| line == LAST_ATTEMPT_DIR)),
-                    sources.checkpoint_archive.take().filter(|_| sources.host_index_by_attempt.is_empty()),
-                ];
+                let mut skipped_archives = Vec::new();
+                if previous_manifest.lines().any(|line| line == LAST_ATTEMPT_DIR) {
+                    skipped_archives.extend(sources.undelivered_archive.take());
+                }
+                let checkpoint_archive = sources.checkpoint_archive.take();
+                if sources.host_index_by_attempt.is_empty() {
+                    skipped_archives.extend(checkpoint_archive);
+                }
                 // A later attempt may have replaced an archive since it was fetched.
                 let modified_at = |path: &Path| path.metadata().and_then(|metadata| metadata.modified()).ok();
-                if skipped_archives.iter().flatten().any(|archive| modified_at(archive) > modified_at(&manifest_path)) {
+                if skipped_archives.iter().any(|archive| modified_at(archive) > modified_at(&manifest_path)) {
                     incomplete_tasks.insert(task);
                 }
                 manifest = previous_manifest;
@@ -314,7 +316,7 @@ impl FetchRequest<'_> {
         };
         // A host's retained files include the checkpoint, so the local archive is needed only if no host has any.
         let checkpoint_archive =
-            sources.checkpoint_archive.as_ref().filter(|_| sources.host_index_by_attempt.is_empty());
+            if sources.host_index_by_attempt.is_empty() { sources.checkpoint_archive.as_ref() } else { None };
         if let Some(archive) = sources.undelivered_archive.as_ref().or(checkpoint_archive) {
             let attempt_dir =
                 if download_dir.exists() { download_dir.join(LAST_ATTEMPT_DIR) } else { download_dir.to_owned() };

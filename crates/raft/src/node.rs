@@ -124,7 +124,9 @@ impl RaftNode {
         let matched_index = |id: ReplicaId| raft.prs().get(id.into()).map(|progress| progress.matched);
         let successor =
             self.context.peers.iter().filter(|peer| peer.is_reachable()).max_by_key(|peer| matched_index(peer.id));
-        if let Some(peer) = successor.filter(|_| raft.state == StateRole::Leader) {
+        if raft.state == StateRole::Leader
+            && let Some(peer) = successor
+        {
             let message = RaftMessage { term: raft.term, body: MessageBody::Handover };
             peer.link(message.lane()).outbox.update(|outbox| outbox.push(message));
         }

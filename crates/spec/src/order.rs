@@ -114,7 +114,9 @@ impl TaskOrder {
         let mut joins = KeyJoins::new();
         for (index, dependency) in self.node(job).dependencies.iter().enumerate() {
             let upstream = self.node(dependency.job);
-            if let Some(upstream_rows) = upstream.rows.as_ref().filter(|_| dependency.is_per_task) {
+            if dependency.is_per_task
+                && let Some(upstream_rows) = upstream.rows.as_ref()
+            {
                 let join = join_rows(
                     dependency,
                     (self.job_name(job), &rows),

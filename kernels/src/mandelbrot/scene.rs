@@ -75,7 +75,9 @@ impl FractalScene {
         // A location file specifies the view's height, so the view's width depends on the image's aspect ratio. A file
         // saved by Titan also specifies the image size. Unless `--size` overrides that size, parse the file again with
         // it.
-        if let Some(size) = location_file.options.get("size").filter(|_| !cli_request.options.contains_key("size")) {
+        if !cli_request.options.contains_key("size")
+            && let Some(size) = location_file.options.get("size")
+        {
             location_file = LocationFile::from_request(
                 cli_request,
                 parse_dimensions(size)
@@ -187,7 +189,9 @@ fn parse_iteration_limit(
     let parse_limit = |text: &str| {
         if text == "auto" { Some(IterationLimit::Auto) } else { parse_count(text).map(IterationLimit::Fixed) }
     };
-    match request.options.get("iterations").filter(|_| !cli_request.options.contains_key("iterations")) {
+    let file_limit =
+        if cli_request.options.contains_key("iterations") { None } else { request.options.get("iterations") };
+    match file_limit {
         None => parse_option(cli_request, "iterations", parse_limit, LIMIT_HINT),
         Some(text) => {
             let limit = parse_count(text).filter(|limit| (1..u32::MAX).contains(limit));

@@ -61,7 +61,7 @@ pub(crate) async fn send(
             let job = &scenario.jobs[0];
             // If the job's tasks read input files, upload those of the added tasks with the request.
             let input_indices =
-                (job.tasks.len() - job.added_task_count..job.tasks.len()).filter(|_| job.files.has_input);
+                if job.files.has_input { job.tasks.len() - job.added_task_count..job.tasks.len() } else { 0..0 };
             let files = input_indices.map(|index| world.project.path().join(input_path(index as u32))).collect();
             let inputs = RequiredInputs { files, ..RequiredInputs::default() };
             let delivery =

@@ -252,9 +252,10 @@ impl AsyncRead for SimReadHalf {
         pipe.read_waker = Some(cx.waker().clone());
         // A half-open connection has lost bytes, so no later segment can be delivered.
         let can_deliver = pipe.status == PipeStatus::Open && !pipe.is_blocked;
-        let Some((arrival, bytes)) = pipe.segments.front_mut().filter(|_| can_deliver) else {
+        if !can_deliver {
             return Poll::Pending;
-        };
+        }
+        let Some((arrival, bytes)) = pipe.segments.front_mut() else { return Poll::Pending };
         if *arrival > Instant::now() {
             if arrival_timer.deadline() != *arrival {
                 arrival_timer.as_mut().reset(*arrival);

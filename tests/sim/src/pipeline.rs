@@ -68,7 +68,10 @@ fn batch_file_text(scenario: &SimScenario, source: RowSource) -> String {
 ///
 /// Each execution gives the parts other names, so the oracle can detect rows from the wrong attempt.
 pub(crate) fn listing(scenario: &SimScenario, task: TaskId, execution_index: u64) -> Option<Vec<u8>> {
-    let source = scenario.row_source.filter(|_| task == LISTING_TASK)?;
+    if task != LISTING_TASK {
+        return None;
+    }
+    let source = scenario.row_source?;
     let width =
         if source == RowSource::LargeTable { LARGE_TABLE_BYTES / scenario.jobs[FAN_OUT_JOB].tasks.len() } else { 0 };
     let parts =

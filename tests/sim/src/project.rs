@@ -63,7 +63,8 @@ fn generate_inputs(scenario: &SimScenario) -> FileContents {
     let mut inputs = FileContents::new();
     let mut rng = SeededRng::new(scenario.seed);
     for job in &scenario.jobs {
-        let task_input_paths = (0..job.tasks.len() as u32).filter(|_| job.files.has_input).map(input_path);
+        let input_count = if job.files.has_input { job.tasks.len() as u32 } else { 0 };
+        let task_input_paths = (0..input_count).map(input_path);
         // A job that syncs the project gets one more file, which no task declares as an input.
         for relative_path in task_input_paths.chain(job.files.syncs_project.then(|| "script".to_owned())) {
             let length = rng.pick(&[0, 10, 10, 50, 50, 200, 200, 200, 1_000, 20_000]);

@@ -195,8 +195,9 @@ impl SimUser {
         // Only these commands must succeed in the absence of faults. The others may be rejected when they race with
         // another process or with batch completion.
         let must_succeed = matches!(command, UserCommand::Run | UserCommand::Status | UserCommand::Cancel);
-        if let Some(error) =
-            result.as_ref().err().filter(|_| must_succeed && self.world.oracle.is_stable_since(started_at))
+        if let Err(error) = &result
+            && must_succeed
+            && self.world.oracle.is_stable_since(started_at)
         {
             self.world
                 .oracle

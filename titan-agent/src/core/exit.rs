@@ -73,7 +73,10 @@ impl Agent {
 
     /// Exits if a drain is complete, or if the manager no longer responds.
     pub(super) fn finish_drain_if_done(&mut self, now: Timestamp, effects: &mut Vec<AgentEffect>) {
-        let Some(Drain { kill_at, progressed_at }) = self.drain.filter(|_| !self.has_exited) else { return };
+        if self.has_exited {
+            return;
+        }
+        let Some(Drain { kill_at, progressed_at }) = self.drain else { return };
         let has_commands = self.has_dispatched_commands();
         if !has_commands && self.unacknowledged.is_empty() {
             effects.push(AgentEffect::Send(ToManager::Drained));

@@ -105,7 +105,10 @@ impl<'a> ChangeCollector<'a> {
         let mut databases = Vec::new();
         for index in 0..self.changes.len() {
             let log = &self.changes[index];
-            let Some(database) = database_of_log(&log.path).filter(|_| log.size_bytes > 0) else { continue };
+            if log.size_bytes == 0 {
+                continue;
+            }
+            let Some(database) = database_of_log(&log.path) else { continue };
             let path = self.root.join(as_path(database));
             if let Some(metadata) = path.symlink_metadata().ok().filter(Metadata::is_file)
                 && is_database(&path)

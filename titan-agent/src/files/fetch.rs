@@ -401,8 +401,9 @@ impl BlobFetcher {
         self.waiting_attempts.remove(&attempt);
         self.missing_blobs.remove(&FileSetId::Attempt(attempt));
         let Some(set) = self.file_sets.remove(&FileSetId::Attempt(attempt)) else { return };
-        let file_blobs = set.blobs.into_keys().filter(|_| set.is_ref_counted);
-        for blob in file_blobs.chain(set.unread_list.map(|list| list.blob)) {
+        let mut blobs: Vec<BlobId> = if set.is_ref_counted { set.blobs.into_keys().collect() } else { Vec::new() };
+        blobs.extend(set.unread_list.map(|list| list.blob));
+        for blob in blobs {
             if self.downloader.release(blob) {
                 self.single_use_files.remove(&blob);
             }
@@ -415,8 +416,11 @@ impl FileSetState {
         for (index, entry) in (self.entries.len()..).zip(&entries) {
             self.blobs.extend(required_blob(entry).map(|(blob, size_bytes)| (blob, (size_bytes, index))));
             // Only an unsafe path is an error. An input symlink may point outside the task directory.
-            if self.validation_error.is_none() {
-                self.validation_error = entry.validation_error().filter(|_| !is_safe_relative_path(&entry.path));
+            if self.validation_error.is_none()
+                && let Some(error) = entry.validation_error()
+                && !is_safe_relative_path(&entry.path)
+            {
+                self.validation_error = Some(error);
             }
         }
         Arc::make_mut(&mut self.entries).extend(entries);

@@ -124,10 +124,9 @@ impl AllowedGpus {
             || read_list(ROCR_ENV).is_some() && (read_list(CUDA_ENV).is_none() || is_cuda_list_relative),
             |vendor| vendor == GpuVendor::Amd,
         );
-        let inherited_ids = match (
-            read_list(ROCR_ENV).filter(|_| is_rocm),
-            [HIP_ENV, CUDA_ENV, OPENCL_ENV].into_iter().find_map(read_list),
-        ) {
+        let rocr_ids = if is_rocm { read_list(ROCR_ENV) } else { None };
+        let runtime_ids = [HIP_ENV, CUDA_ENV, OPENCL_ENV].into_iter().find_map(read_list);
+        let inherited_ids = match (rocr_ids, runtime_ids) {
             // The indices in the HIP, CUDA or OpenCL runtime's list are relative to the ROCR list. The exception is
             // Slurm, which sets all variables to the same list.
             (Some(rocr_ids), Some(runtime_ids)) if rocr_ids != runtime_ids => {
@@ -135,9 +134,8 @@ impl AllowedGpus {
             }
             (Some(rocr_ids), _) => Some(rocr_ids),
             (None, runtime_ids) if is_rocm => runtime_ids,
-            (None, runtime_ids) => {
-                read_list(CUDA_ENV).or(runtime_ids).or_else(|| read_list(INTEL_ENV).filter(|_| vendor.is_none()))
-            }
+            (None, runtime_ids) if vendor.is_some() => read_list(CUDA_ENV).or(runtime_ids),
+            (None, runtime_ids) => read_list(CUDA_ENV).or(runtime_ids).or_else(|| read_list(INTEL_ENV)),
         };
         let is_inherited = inherited_ids.is_some();
         // A memory size of 0 means unknown, which does not rule out a device.

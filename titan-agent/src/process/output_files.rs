@@ -129,7 +129,7 @@ pub(super) fn send(
             {
                 let content = if is_new_or_modified { ContentSource::Inline } else { ContentSource::InlineUnchanged };
                 // An unchanged symlink is encoded as a removal followed by the same symlink.
-                if let Some(link) = workspace.symlink_input(relative_path).filter(|_| !is_new_or_modified) {
+                if !is_new_or_modified && let Some(link) = workspace.symlink_input(relative_path) {
                     archive::pack_annotation(&link.clone().into_removal(), &mut write_record)?;
                 }
                 // Send each restricted parent once, before the first output in it.
@@ -143,9 +143,11 @@ pub(super) fn send(
                     )?;
                 }
                 // An implied directory is one that the agent created only to hold an input or an output.
-                let original_input = workspace
-                    .find_input(relative_path)
-                    .filter(|_| is_new_or_modified || !workspace.is_implied_dir(relative_path));
+                let original_input = if is_new_or_modified || !workspace.is_implied_dir(relative_path) {
+                    workspace.find_input(relative_path)
+                } else {
+                    None
+                };
                 // A file that a persistent worker has open stays in place, so a stored result cannot refer to it.
                 next_file.set(
                     change.filter(|change| {

@@ -380,7 +380,10 @@ fn stop_signal(service: &ServiceConfig) -> Signal {
 /// Returns the time at which a task with a checkpoint must be stopped, so that the checkpoint is saved before the
 /// allocation expires. At most a third of the allocation is reserved for stopping and saving.
 fn preemption_deadline(attempt: &CommandAttempt) -> Option<Instant> {
-    let (expires_at, allocation_duration) = attempt.host.allocation.filter(|_| attempt.command.checkpoint.is_some())?;
+    let (Some((expires_at, allocation_duration)), Some(_)) = (attempt.host.allocation, &attempt.command.checkpoint)
+    else {
+        return None;
+    };
     expires_at.checked_sub(
         (Duration::from_millis(attempt.job.spec.kill_after_ms) + CHECKPOINT_MARGIN).min(allocation_duration / 3),
     )

@@ -14,8 +14,12 @@ const COMMAND_PREFIX_KEYWORDS: [&[u8]; 10] =
 
 /// Returns `SCRIPT` if the arguments have the form `/bin/sh -c SCRIPT`.
 pub(super) fn extract_script<'w>(mut args: impl Iterator<Item = &'w [u8]>) -> Option<&'w [u8]> {
-    let is_sh_invocation = SH_PREFIX_ARGS.into_iter().all(|expected| args.next() == Some(expected));
-    args.next().filter(|_| is_sh_invocation)
+    for expected in SH_PREFIX_ARGS {
+        if args.next()? != expected {
+            return None;
+        }
+    }
+    args.next()
 }
 
 /// Returns the words of `script` that are in command position.

@@ -101,7 +101,10 @@ impl SpillFile {
 
     /// Removes and returns up to `max_bytes` from the front of the queue.
     pub(super) fn pop(&mut self, max_bytes: usize, spilled_bytes: &AtomicU64) -> Option<Vec<u8>> {
-        let file = self.file.as_ref().filter(|_| self.read_offset < self.write_offset)?;
+        if self.read_offset >= self.write_offset {
+            return None;
+        }
+        let file = self.file.as_ref()?;
         let length = usize::try_from(self.write_offset - self.read_offset).unwrap_or(usize::MAX).min(max_bytes);
         let mut chunk = vec![0; length];
         if file.read_exact_at(&mut chunk, self.read_offset).is_err() {

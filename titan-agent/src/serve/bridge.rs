@@ -41,7 +41,9 @@ pub(super) fn run(socket: &AgentSocket) -> io::Result<ExitCode> {
     let result = pass_streams_and_wait(socket, agent_stream);
     // If this process has no visible parent, it was started from outside its container. The container's PID 1 may be a
     // program like `sleep` that never reaps orphans, so wait for the watcher here to avoid leaving a zombie.
-    if let Some(mut watcher) = watcher.filter(|_| rustix::process::getppid().is_none()) {
+    if let Some(mut watcher) = watcher
+        && rustix::process::getppid().is_none()
+    {
         close_stdout();
         watcher.wait()?;
     }

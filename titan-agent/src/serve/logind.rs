@@ -128,7 +128,7 @@ fn parse_assignments(text: &str) -> Vec<(String, String)> {
         let logical_line = std::mem::take(&mut continuation) + line;
         if logical_line.starts_with('[') {
             in_login_section = logical_line == LOGIN_SECTION;
-        } else if let Some((name, value)) = logical_line.split_once('=').filter(|_| in_login_section) {
+        } else if in_login_section && let Some((name, value)) = logical_line.split_once('=') {
             assignments.push((name.trim().to_owned(), value.trim().to_owned()));
         }
     }
@@ -168,7 +168,10 @@ fn parse_timespan(text: &str) -> Option<Option<Duration>> {
         seconds += number.parse::<f64>().ok()? * seconds_per_unit(&suffix[..unit_len])?;
         rest = suffix[unit_len..].trim_start();
     }
-    Duration::try_from_secs_f64(seconds).ok().filter(|_| !text.is_empty()).map(Some)
+    if text.is_empty() {
+        return None;
+    }
+    Duration::try_from_secs_f64(seconds).ok().map(Some)
 }
 
 fn seconds_per_unit(unit: &str) -> Option<f64> {

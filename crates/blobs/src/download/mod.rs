@@ -247,7 +247,9 @@ impl BlobDownloader {
         };
         self.in_flight_bytes -= request.length_bytes;
         let blob = request.blob;
-        if let Some(reason) = failure.filter(|_| self.assembly_for(&request).is_some()) {
+        if let Some(reason) = failure
+            && self.assembly_for(&request).is_some()
+        {
             return self.fail(blob, DownloadError::Unavailable(reason));
         }
         self.assemble(&request, |assembly| match request.kind {
@@ -266,7 +268,10 @@ impl BlobDownloader {
     /// Returns the assembly that made `request`, unless it has been abandoned.
     fn assembly_for(&mut self, request: &BlobRequest) -> Option<&mut BlobAssembly> {
         let download = self.downloads.get_mut(&request.blob)?;
-        download.assembly.as_deref_mut().filter(|_| request.stream >= download.first_stream_id)
+        if request.stream < download.first_stream_id {
+            return None;
+        }
+        download.assembly.as_deref_mut()
     }
 
     /// Applies `step` to the assembly that made `request`, and handles its error.

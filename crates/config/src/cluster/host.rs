@@ -297,7 +297,10 @@ fn read_connection_method(section: &mut SectionReader<'_, '_>, pool_request: Opt
         ["command"] => read_command(section),
         ["container"] => section.parse_with("container", parse_container).map(Reach::Command),
         // Here `ssh` names the login node of a Slurm pool. `pool_request` is `None` if the `slurm` value was invalid.
-        ["ssh", "slurm"] => read_ssh(section).filter(|_| pool_request.is_some()),
+        ["ssh", "slurm"] => {
+            let reach = read_ssh(section);
+            pool_request.and(reach)
+        }
         ["slurm" | "kubernetes"] => pool_request.map(|request| match request {
             PoolRequest::Slurm(srun_options, _) => Reach::Slurm(srun_options.node.clone()),
             // The empty command is a placeholder, which `Pod::hosts` replaces.

@@ -222,7 +222,7 @@ pub(super) fn read(section: &mut SectionReader<'_, '_>) -> Scheduler {
 pub(super) fn read_sleep_policy(section: &mut SectionReader<'_, '_>) -> SleepPolicy {
     let defaults = SleepPolicy::UNCONFIGURED;
     SleepPolicy {
-        max_lease: defaults.max_lease.filter(|_| !section.has_key("lease")),
+        max_lease: if section.has_key("lease") { None } else { defaults.max_lease },
         inhibits_sleep: section.boolean("inhibit_sleep").unwrap_or(defaults.inhibits_sleep),
     }
 }

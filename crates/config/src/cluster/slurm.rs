@@ -71,7 +71,9 @@ impl SlurmNode {
                 SHELL_SCRIPT.to_owned()
             }
             None => {
-                args.extend(all_cpus_args.into_iter().filter(|_| self.is_exclusive() && self.cores.is_none()));
+                if self.is_exclusive() && self.cores.is_none() {
+                    args.extend(all_cpus_args);
+                }
                 args.extend(self.words.clone());
                 format!("{SHELL_SCRIPT}; {END_JOB_SCRIPT}")
             }

@@ -113,9 +113,10 @@ impl TemplateParser<'_> {
 
     /// Rejects text in braces that looks like a column name but matches no column.
     fn reject_unknown_column(&self, input: &[u8], offset: usize) -> Result<(), PlaceholderError> {
-        let Some(braced_text) = text_in_braces(&input[offset..]).filter(|_| !self.headers.is_empty()) else {
+        if self.headers.is_empty() {
             return Ok(());
-        };
+        }
+        let Some(braced_text) = text_in_braces(&input[offset..]) else { return Ok(()) };
         let (name, _) = PathPart::split_suffix(braced_text);
         let previous_byte = offset.checked_sub(1).map(|index| input[index]);
         if !header::looks_like_column_name(previous_byte, name, self.column_names) {
@@ -157,7 +158,10 @@ impl TemplateParser<'_> {
         offset: usize,
     ) -> Option<Result<(Placeholder, usize), PlaceholderError>> {
         // Braces after a `$`, as in `${#name}`, are shell syntax.
-        let PlusOptions { task_count } = self.plus.filter(|_| !input[..offset].ends_with(b"$"))?;
+        if input[..offset].ends_with(b"$") {
+            return None;
+        }
+        let PlusOptions { task_count } = self.plus?;
         let braced_text = std::str::from_utf8(text_in_braces(&input[offset..])?).ok()?;
         if braced_text == "##" {
             return Some(

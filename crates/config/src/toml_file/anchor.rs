@@ -28,7 +28,10 @@ impl Anchor<'_> {
     pub fn expand_tilde(&self, path: &Path) -> Option<PathBuf> {
         let after_tilde = path.as_os_str().as_bytes().strip_prefix(b"~")?;
         let refers_to_home = after_tilde.is_empty() || after_tilde.starts_with(b"/");
-        let home = self.home.filter(|_| refers_to_home)?.as_os_str().as_bytes();
+        if !refers_to_home {
+            return None;
+        }
+        let home = self.home?.as_os_str().as_bytes();
         Some(PathBuf::from(OsString::from_vec([home, after_tilde].concat())))
     }
 }

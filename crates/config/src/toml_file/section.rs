@@ -112,7 +112,10 @@ impl<'t, 'e> SectionReader<'t, 'e> {
     fn key_as_written<'k>(&self, key: &'k str) -> &'k str {
         let used_alias =
             self.aliases.iter().find(|(alias, canonical)| *canonical == key && self.table.contains_key(*alias));
-        used_alias.filter(|_| !self.table.contains_key(key)).map_or(key, |(alias, _)| *alias)
+        match used_alias {
+            Some((alias, _)) if !self.table.contains_key(key) => alias,
+            _ => key,
+        }
     }
 
     /// Returns the span of the table.

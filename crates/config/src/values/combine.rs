@@ -244,7 +244,7 @@ fn from_single_source(source: RowSource, options: &ValueReadOptions) -> Result<T
         // In a plain list, the values before an invalid line can still run. The user can then fix the line and resume
         // the batch.
         let can_run_partially = options.column_format.is_none() && first_rows.first().is_some_and(Result::is_ok);
-        if let Some(error_index) = first_rows.iter().position(Result::is_err).filter(|_| !can_run_partially) {
+        if !can_run_partially && let Some(error_index) = first_rows.iter().position(Result::is_err) {
             early_error = first_rows.swap_remove(error_index).err();
             first_rows.clear();
         }
@@ -256,7 +256,9 @@ fn from_single_source(source: RowSource, options: &ValueReadOptions) -> Result<T
     }
     let mut task_count = row_count.map(|row_count| row_count.div_ceil(rows_per_task as u64));
     let mut values: ValueRows = Box::new(MergedRows { rows, rows_per_task });
-    if let Some(seed) = options.shuffle_seed.filter(|_| early_error.is_none()) {
+    if early_error.is_none()
+        && let Some(seed) = options.shuffle_seed
+    {
         let mut rows = read_all(values)?;
         task_count = Some(rows.len() as u64);
         values = Box::new(
@@ -300,9 +302,10 @@ fn from_multiple_sources(
         values_per_combination += column_count;
         all_have_headers &= header.is_some();
         headers.extend(header);
-        match groups.last_mut().filter(|_| index > 0 && (is_linked || options.links_all_sources)) {
-            Some(group) => group.push(rows),
-            None => groups.push(vec![rows]),
+        let joins_previous_group = index > 0 && (is_linked || options.links_all_sources);
+        match groups.last_mut() {
+            Some(group) if joins_previous_group => group.push(rows),
+            _ => groups.push(vec![rows]),
         }
     }
     // A table lacks its expected header only if it is empty. The positions of the later columns are then unknown, so

@@ -87,7 +87,10 @@ impl Preamble {
 
 /// Returns `NAME` if the row is a section heading, `[NAME]`.
 pub(super) fn section_name(row: &ValueRow) -> Option<&[u8]> {
-    row.first().filter(|_| width(row) == 1)?.trim_ascii().strip_prefix(b"[")?.strip_suffix(b"]")
+    if width(row) != 1 {
+        return None;
+    }
+    row.first()?.trim_ascii().strip_prefix(b"[")?.strip_suffix(b"]")
 }
 
 /// Returns `true` if the row is the first one of an Illumina sample sheet.

@@ -256,7 +256,9 @@ impl<R: SkipRead> InputChunks<R> {
         let SplitRules { record_format, record_multiple, .. } = &self.rules;
         // Skip straight to `min_end_offset` if records need not be counted and a boundary can be recognized without the
         // earlier data.
-        if let Some(lookbehind_bytes) = record_format.lookbehind_bytes().filter(|_| *record_multiple == 1) {
+        if *record_multiple == 1
+            && let Some(lookbehind_bytes) = record_format.lookbehind_bytes()
+        {
             self.scanner.skip_to(min_end_offset.saturating_sub(lookbehind_bytes))?;
             self.scanner.advance_to_boundary(record_format, min_end_offset)?;
             return Ok(self.scanner.offset());

@@ -153,7 +153,9 @@ impl Drop for SshMaster {
     fn drop(&mut self) {
         // Avoid `ssh -O exit`: if the network is down, the master would block while sending its last packets. The pid
         // cannot have been reused as long as the socket exists.
-        if let Some(pid_file) = self.pid_file.take().filter(|_| self.socket.exists()) {
+        if let Some(pid_file) = self.pid_file.take()
+            && self.socket.exists()
+        {
             pid_file.kill();
             let _ = fs::remove_file(&self.socket);
         }

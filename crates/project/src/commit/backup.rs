@@ -79,8 +79,8 @@ impl OutputBackups {
             lock(&self.unsynced_paths).push(backup_path);
         }
         let batch_has_successors = project.has_jobs_with_successors();
-        if let Some(version) = version.filter(|_| batch_has_successors) {
-            return self.link_into_version_store(version, resolved_path);
+        if batch_has_successors && let Some(version) = version {
+            return self.link_into_version_store(*version, resolved_path);
         }
         // Once an uncopied file is replaced, every task that needs it fails, unless its host has cached it. So always
         // try to save it by hard link, which is cheap. Fall back to a possibly large copy only if the batch has
@@ -150,7 +150,10 @@ impl OutputBackups {
                 })
                 .collect()
         });
-        let metadata = file.symlink_metadata().ok().filter(|_| !hashes.is_empty())?;
+        if hashes.is_empty() {
+            return None;
+        }
+        let metadata = file.symlink_metadata().ok()?;
         let find = |path: PathBuf| hashes.get(&(path, metadata.len(), mtime_ns(&metadata))).copied();
         find(file.to_owned()).or_else(|| find(fs::canonicalize(file).ok()?))
     }

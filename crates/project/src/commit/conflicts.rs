@@ -352,7 +352,7 @@ impl<'a> ConflictResolver<'a> {
         };
         let has_same_content =
             existing_file.content.and_then(CommittedContent::blob) == file.content.blob() && !has_unseen_journal();
-        let committed_version = existing_file.content.filter(|_| existing_file.author != FileAuthor::User);
+        let committed_version = if existing_file.author == FileAuthor::User { None } else { existing_file.content };
         if existing_file.is_in_use && self.has_written_log(file) {
             // Even if the two databases are identical, the program that uses this one would not expect the task's log.
             self.conflict_decision(file, &file.local_path, None)

@@ -198,7 +198,7 @@ impl Committer {
     ) -> io::Result<CommitOutcome> {
         // Warn that each declared output directory may also contain older files. The earlier task's caveats are not
         // enough, because they omit this warning if that task created the directory.
-        let declared_outputs = task_files.outputs.iter().filter(|_| task_files.has_declared_outputs());
+        let declared_outputs = task_files.declared_outputs().iter();
         let existing_output_dirs =
             declared_outputs.filter(|output| resolve_path(&self.project.root, output.declared_path()).is_dir());
         let directory_caveats =
@@ -211,7 +211,7 @@ impl Committer {
             let prefix_len = file.prefix_len;
             let content = file.content;
             let destination = resolve_path(&self.project.root, &local_path);
-            let journaled_attributes = attributes.filter(|_| self.project.has_jobs_with_successors());
+            let journaled_attributes = if self.project.has_jobs_with_successors() { attributes } else { None };
             changes.notes.extend(
                 journaled_attributes.map(|attributes| (file.path.clone(), OutputNoteKind::Attributes(attributes))),
             );

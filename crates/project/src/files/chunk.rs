@@ -119,21 +119,21 @@ impl TaskChunk {
         let mut builder = InputListingBuilder::default();
         // The header is hashed, so that a host needs it only once. Piped input has no stamp, so only a hash can show
         // that it is intact.
-        let body_id = options.single_use_id.filter(|_| stamp.is_some());
+        let body_id = if stamp.is_some() { options.single_use_id } else { None };
         for (range, single_use_id) in [(0..chunk.header_bytes, None), (chunk.body, body_id)] {
             let Range { start: offset, end } = range;
             let size_bytes = end - offset;
             let needs_hash = options.needs_hash_for_reuse || !options.is_local && single_use_id.is_none();
             let hash = needs_hash.then(|| hash_range(&file, range)).transpose().map_err(cannot_read)?;
-            let content = match hash.or(single_use_id).filter(|_| !options.is_local) {
-                Some(blob) => {
+            let content = match hash.or(single_use_id) {
+                Some(blob) if !options.is_local => {
                     builder.add_source(
                         blob,
                         BlobSource { path: Arc::clone(&resolved_path), offset, size_bytes, stamp, version_store: None },
                     );
                     ContentSource::Blob(blob)
                 }
-                None => ContentSource::LocalRange { path: resolved_path.as_os_str().as_bytes().to_vec(), offset },
+                _ => ContentSource::LocalRange { path: resolved_path.as_os_str().as_bytes().to_vec(), offset },
             };
             let kind = FileEntryKind::File { size_bytes, content };
             builder.add(FileEntry { path: STDIN_CHUNK_PATH.to_vec(), mode: 0, mtime_ns, kind }, hash);

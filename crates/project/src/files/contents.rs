@@ -336,7 +336,10 @@ impl BlobSource {
             .and_then(|version_store| File::open(version_store.path(blob)).ok())
             .map_or(original_file, Ok)?;
         let is_in_bounds = offset.checked_add(length).is_some_and(|end| end <= self.size_bytes);
-        let length = usize::try_from(length).ok().filter(|_| is_in_bounds).ok_or(InputError::ReadPastEnd)?;
+        if !is_in_bounds {
+            return Err(InputError::ReadPastEnd);
+        }
+        let length = usize::try_from(length).map_err(|_| InputError::ReadPastEnd)?;
         let mut buffer = vec![0; length];
         file.read_exact_at(&mut buffer, self.offset + offset).map_err(|error| match error.kind() {
             io::ErrorKind::UnexpectedEof => InputError::ChangedDuringUpload(self.path.to_path_buf()),

@@ -33,8 +33,11 @@ impl HashCache {
             .find_map(|cache_dir| read_checksummed(&cache_dir.join(CACHE_SUBDIR).join(&file_name)));
         // On a file system with unreliable timestamps, a file can change without a new stamp. Titan no longer saves
         // hashes for such a project, but release 0.3.0 did, so discard any that were loaded.
-        let loaded_hashes = loaded_hashes.filter(|_| !titan_platform::timestamps::are_unreliable(project_root));
-        Self { file_name, loaded_hashes: loaded_hashes.unwrap_or_default(), hashes_to_save: Mutex::default() }
+        let loaded_hashes = match loaded_hashes {
+            Some(hashes) if !titan_platform::timestamps::are_unreliable(project_root) => hashes,
+            _ => Default::default(),
+        };
+        Self { file_name, loaded_hashes, hashes_to_save: Mutex::default() }
     }
 
     pub(crate) fn loaded_hash(&self, stamp: FileStamp) -> Option<BlobId> {

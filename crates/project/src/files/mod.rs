@@ -100,4 +100,9 @@ impl TaskFiles {
     pub fn has_declared_outputs(&self) -> bool {
         self.outputs != [DeclaredOutput::all_files()]
     }
+
+    /// Returns `outputs`, or nothing if it is just the catch-all pattern.
+    pub(crate) fn declared_outputs(&self) -> &[DeclaredOutput] {
+        if self.has_declared_outputs() { &self.outputs } else { &[] }
+    }
 }

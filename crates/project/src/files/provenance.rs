@@ -184,9 +184,7 @@ impl ProvenanceCheck {
         listing: &InputListing,
         provenance: &mut Provenance,
     ) {
-        let outputs = || {
-            inputs.files.outputs.iter().filter(|_| inputs.files.has_declared_outputs()).map(|output| &output.pattern)
-        };
+        let outputs = || inputs.files.declared_outputs().iter().map(|output| &output.pattern);
         // The script may name the directory of its outputs only to create it.
         if outputs().any(|output| parent_dirs(&output.text).any(|dir| dir == word)) {
             return;

@@ -223,7 +223,7 @@ impl VersionIndex {
                 continue;
             }
             if let Some(blob) = content.blob() {
-                let author = Some(task).filter(|_| !content.is_unchanged());
+                let author = if content.is_unchanged() { None } else { Some(task) };
                 self.content_history.insert((PathKey::clone(&committed_path), blob, author));
                 self.inode_index.add(PathKey::clone(&committed_path));
             }

@@ -189,12 +189,12 @@ impl InputView {
                 },
                 None => continue,
             };
-            match self
+            let newest_version = self
                 .reconcile_newest_versions(version_index, task, path)
                 .into_iter()
-                .find(|version| !is_journal_of_other_version(version_index, task, path, version))
-                .filter(|_| is_safe_relative_path(&task_path))
-            {
+                .find(|version| !is_journal_of_other_version(version_index, task, path, version));
+            let inheritable_version = if is_safe_relative_path(&task_path) { newest_version } else { None };
+            match inheritable_version {
                 // A symlink that the input names directly must be followed. Do not inherit it, so that it is read from
                 // the project like any other input.
                 Some(version)

@@ -156,5 +156,7 @@ fn find_axis_writer(versions: &VersionIndex, id: JobId, job: &Job, query: &FileQ
         }
     }
     let has_written_matches = |axis: &AxisValues| matches!(axis, AxisValues::List(values) if values.iter().map(|value| normalize(value)).collect::<BTreeSet<_>>() == written_matches);
-    writer.filter(|_| !job.values.preview().is_some_and(|array| array.axes.iter().any(has_written_matches)))
+    let writer = writer?;
+    let lists_only_written_files = job.values.preview().is_some_and(|array| array.axes.iter().any(has_written_matches));
+    if lists_only_written_files { None } else { Some(writer) }
 }

@@ -50,7 +50,9 @@ impl<'a> StaleSearch<'a> {
         }
         let literal_prefix = pattern.literal_prefix();
         let mut pending_dirs = vec![start_dir];
-        while let Some(directory) = pending_dirs.pop().filter(|_| self.comparison_count < MAX_COMPARISONS) {
+        while self.comparison_count < MAX_COMPARISONS
+            && let Some(directory) = pending_dirs.pop()
+        {
             let read_candidates = || list_candidates(self.root, &directory, self.version_index);
             let candidates = self
                 .candidates_by_dir

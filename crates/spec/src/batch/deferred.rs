@@ -338,8 +338,8 @@ impl DeferredArray {
     /// Returns the array of the known axes, with a sample value in each other column.
     pub fn preview(&self) -> TaskArray {
         let ArrayDefinition { axes, is_linked } = &self.definition;
-        let count =
-            axes.iter().find_map(Axis::values).filter(|_| *is_linked).map_or(1, AxisValues::count).min(MAX_ROWS);
+        let linked_values = if *is_linked { axes.iter().find_map(Axis::values) } else { None };
+        let count = linked_values.map_or(1, AxisValues::count).min(MAX_ROWS);
         let samples = |axis: &Axis, names: &[String]| {
             AxisValues::Table(vec![names.iter().map(|name| axis.sample_value(name)).collect(); count as usize])
         };

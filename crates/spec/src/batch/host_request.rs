@@ -44,7 +44,7 @@ impl StoredHostRequest {
         let quote = |value: &str| quote_for_message(value.as_bytes());
         // `TITAN_CLUSTER` may have been set for one command only.
         let is_named = matches!(self.origin, Some(ClusterFileOrigin::Argument | ClusterFileOrigin::Environment));
-        let named_file = self.cluster_file.as_ref().filter(|_| is_named);
+        let named_file = if is_named { self.cluster_file.as_ref() } else { None };
         let cluster = named_file.map(|path| format!(" --cluster {}", quote_path_for_message(path)));
         let hosts = self.host_lists.iter().map(|list| format!(" --hosts {}", quote(list)));
         let local = self.local_agent_count.map(|count| match count {

@@ -52,7 +52,7 @@ impl Batch {
 
     /// Returns the limit up to which the lease may grow, or `None` if it is fixed.
     pub fn max_lease(&self) -> Option<Duration> {
-        self.sleep_policy.max_lease.filter(|_| self.settings.lease.is_none())
+        if self.settings.lease.is_some() { None } else { self.sleep_policy.max_lease }
     }
 
     pub fn has_checkpoints(&self) -> bool {

@@ -150,7 +150,9 @@ impl JobArray {
                 if query.as_ref().is_some_and(|query| query.kind == FileQueryKind::Glob && query.path.ends_with(b"/")) {
                     self.columns.directories.push(name.to_owned());
                 }
-                self.files.extend(query.filter(|_| axis.values().is_some()));
+                if axis.values().is_some() {
+                    self.files.extend(query);
+                }
                 axes.push(axis);
             }
             // The columns of one job form one axis, so that only the combinations in that job occur.
@@ -167,7 +169,9 @@ impl JobArray {
     /// Returns the source of an axis that takes the distinct values of these columns.
     fn provide(&self, names: &[String]) -> Result<AxisSource, String> {
         let missing_name = names.iter().find(|name| self.columns.find(name).is_none());
-        if let Some(name) = missing_name.filter(|_| !self.columns.is_open) {
+        if !self.columns.is_open
+            && let Some(name) = missing_name
+        {
             return Err(
                 RowsError::MissingColumn { name: name.clone(), headers: self.columns.headers.clone() }.to_string()
             );

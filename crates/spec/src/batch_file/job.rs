@@ -160,7 +160,7 @@ pub(super) fn read<'t>(
     let settings = file.defaults.clone().with_overrides(&mut section);
     let array = definition.is_known().then(|| definition.to_array());
     // The chunk is the last value, unless the columns of an unread table follow it.
-    let position = columns.find(split::CHUNK_AXIS).filter(|_| columns.is_open);
+    let position = if columns.is_open { columns.find(split::CHUNK_AXIS) } else { None };
     let task_count = array.as_ref().map(TaskArray::count);
     let scope = TemplateScope { columns, allows_plus: settings.allows_plus, task_count, ..TemplateScope::default() };
     let mut reader = file.reader(section, scope);
@@ -199,7 +199,9 @@ pub(super) fn read<'t>(
         builder.checkpoint = reader.parse_template(text, spans.value_span("checkpoint"));
         // If the path is invalid, drop the interval too, to avoid a misleading error about an interval without a
         // checkpoint.
-        builder.checkpoint_interval.take_if(|_| builder.checkpoint.is_none());
+        if builder.checkpoint.is_none() {
+            builder.checkpoint_interval = None;
+        }
     }
     let inlined_files = files.iter().filter(|query| query.kind != FileQueryKind::Glob);
     let inlined_files =
@@ -361,7 +363,7 @@ impl JobReader<'_, '_, '_> {
     /// Rejects service placeholders in the setup script, which runs before any service address or port is known.
     pub(super) fn check_setup(&mut self, settings: &InheritableSettings) {
         // In a file without services, these strings are ordinary text rather than placeholders.
-        let setup = settings.builder.job.setup.as_deref().filter(|_| !self.job_names.service_ports.is_empty());
+        let setup = if self.job_names.service_ports.is_empty() { None } else { settings.builder.job.setup.as_deref() };
         let setup = String::from_utf8_lossy(setup.unwrap_or_default());
         if let Some(placeholder) =
             ["{service.", "{port.", "{address}"].into_iter().find(|placeholder| setup.contains(placeholder))

@@ -159,7 +159,7 @@ impl OutputIndex {
                         .first()
                         .cloned()
                         .map(|span| (span, "the other job declares its outputs"));
-                    let related = related.filter(|_| other_job != job_index);
+                    let related = if other_job == job_index { None } else { related };
                     let hint = match (other_job == job_index, other_task == task_index) {
                         (true, true) => "remove the duplicate output",
                         (true, false) => "add a placeholder for an axis whose values differ between tasks",
@@ -287,10 +287,10 @@ impl OutputIndex {
             |producer: &&usize| **producer != job_index && !self.graph.depends_on(**producer, job_index);
         // A dependency on a partial producer is required only if the input does not exist yet. Otherwise, the user may
         // intend to use the existing files.
-        let missing_dependency = full_producers
-            .iter()
-            .find(could_depend_on)
-            .or_else(|| partial_producers.iter().find(could_depend_on).filter(|_| !exists_locally()));
+        let missing_dependency = full_producers.iter().find(could_depend_on).or_else(|| {
+            let producer = partial_producers.iter().find(could_depend_on)?;
+            if exists_locally() { None } else { Some(producer) }
+        });
         match missing_dependency {
             Some(producer) if entries[*producer].job.service.is_some() => Err((
                 format!(

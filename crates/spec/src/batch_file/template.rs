@@ -154,14 +154,14 @@ fn parse_value_placeholder(text: &str, scope: &mut TemplateScope<'_>) -> Result<
     let may_be_column =
         scope.columns.is_open && name.starts_with(char::is_alphabetic) && placeholder_name(name) == name;
     let may_edit = scope.allows_plus && (is_declared || (may_be_column && !modifier.contains([',', ' '])));
-    let standard_modifier =
-        parse_modifier(modifier).filter(|_| is_declared || may_be_column || is_placeholder_name(name));
+    let may_be_placeholder = is_declared || may_be_column || is_placeholder_name(name);
+    let standard_modifier = if may_be_placeholder { parse_modifier(modifier) } else { None };
     let edit = match standard_modifier {
         Some((part, _)) if scope.columns.directories.iter().any(|other| other == name) => directory_edit(part),
         Some(_) => None,
-        None => match ValueEdit::parse(modifier).filter(|_| may_edit) {
-            Some(edit) => Some(edit.map_err(|error| TemplateErrorKind::InvalidRegex(error.to_string()))?),
-            None => return scope.reject_malformed(text).map(|()| None),
+        None => match ValueEdit::parse(modifier) {
+            Some(edit) if may_edit => Some(edit.map_err(|error| TemplateErrorKind::InvalidRegex(error.to_string()))?),
+            _ => return scope.reject_malformed(text).map(|()| None),
         },
     };
     let Some(position) = variable.map(|_| 0).or_else(|| scope.columns.find_or_require(name)) else {
@@ -271,10 +271,8 @@ fn suggest_placeholder(placeholder_text: &str, axes: &[&str]) -> Option<String> 
     let (name, modifier) = trimmed.split_at(name_end);
     let normalized_name = name.to_ascii_lowercase().replace('-', "_");
     // Try a fuzzy match only if the text has no surrounding spaces and the name contains an uppercase letter or `-`.
-    let closest_axis = || {
-        closest_match(name, axes.iter().copied())
-            .filter(|_| trimmed.len() == placeholder_text.len() && normalized_name != name)
-    };
+    let allows_fuzzy_match = trimmed.len() == placeholder_text.len() && normalized_name != name;
+    let closest_axis = || if allows_fuzzy_match { closest_match(name, axes.iter().copied()) } else { None };
     let axis = axes.iter().copied().find(|axis| *axis == normalized_name).or_else(closest_axis)?;
     let modifier = modifier.trim();
     if parse_modifier(modifier).is_some() {

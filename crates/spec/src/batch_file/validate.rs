@@ -59,11 +59,13 @@ pub(super) fn validate_and_sort(
     }
     outside_paths::unify_spellings(&mut entries);
     let output_index = OutputIndex::build(&entries, order.as_deref(), errors);
-    for job_index in (0..entries.len()).filter(|_| is_new_batch) {
-        output_index.check_inlined_files(&entries, job_index, errors);
-        if entries[job_index].is_valid {
-            output_index.check_inputs(&entries, job_index, base_dir, errors);
-            output_index.defer_shared_inputs(&mut entries[job_index].job, job_index, base_dir);
+    if is_new_batch {
+        for job_index in 0..entries.len() {
+            output_index.check_inlined_files(&entries, job_index, errors);
+            if entries[job_index].is_valid {
+                output_index.check_inputs(&entries, job_index, base_dir, errors);
+                output_index.defer_shared_inputs(&mut entries[job_index].job, job_index, base_dir);
+            }
         }
     }
     make_gathered_inputs_optional(&mut entries);

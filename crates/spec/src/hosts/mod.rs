@@ -200,11 +200,9 @@ impl HostSelection {
         if let Some(file) = stored_request.cluster_file.as_ref().filter(|file| !batch.working_dir.join(file).exists()) {
             return Ok(Reselection::FileMissing(file.clone()));
         }
+        let is_file_from_argument = stored_request.origin == Some(ClusterFileOrigin::Argument);
         let request = HostRequest {
-            cluster: stored_request
-                .cluster_file
-                .clone()
-                .filter(|_| stored_request.origin == Some(ClusterFileOrigin::Argument)),
+            cluster: if is_file_from_argument { stored_request.cluster_file.clone() } else { None },
             hosts: stored_request.host_lists,
             login_files: Vec::new(),
             local: stored_request.local_agent_count.map(|agent_count| (agent_count > 0).then_some(agent_count)),

@@ -69,8 +69,10 @@ impl Minibrot {
 
 fn parse_view(center: &str, width: &str) -> Option<([FixedPoint; 2], ScaledComplex)> {
     let width = Decimal::parse(width)?.to_fixed_point(limbs_for_min_width())?.to_scaled_complex();
-    let (re, im) =
-        center.split_once(',').filter(|_| width.is_positive() && SPACING_EXPONENT_RANGE.contains(&width.exponent()))?;
+    if !width.is_positive() || !SPACING_EXPONENT_RANGE.contains(&width.exponent()) {
+        return None;
+    }
+    let (re, im) = center.split_once(',')?;
     let [re, im] =
         [re, im].map(|component| Decimal::parse(component.trim())?.to_fixed_point(limbs_for_spacing(&width)));
     Some(([re?, im?], width))

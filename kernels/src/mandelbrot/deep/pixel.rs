@@ -210,7 +210,8 @@ impl PerturbationReference {
     #[inline(always)]
     pub(in crate::mandelbrot) fn last_index_and_cycle_start(&self) -> (usize, Option<usize>) {
         let last_index = self.bla_table.last_index;
-        (last_index, self.orbit.cycle_start.filter(|_| last_index == self.orbit.last_index()))
+        let cycle_start = if last_index == self.orbit.last_index() { self.orbit.cycle_start } else { None };
+        (last_index, cycle_start)
     }
 
     /// Returns the BLA steps that start at orbit index `index` with their lengths in iterations, shortest first.

@@ -78,7 +78,9 @@ fn exact_counts(location: &DeepLocation, offset: ScaledComplex, max_iterations: 
             None if norm.abs_minus(4).to_scaled_complex().is_positive() => count = Some(iteration),
             _ => {}
         }
-        if let Some(count) = count.filter(|_| norm.abs_minus(1 << 16).to_scaled_complex().is_positive()) {
+        if let Some(count) = count
+            && norm.abs_minus(1 << 16).to_scaled_complex().is_positive()
+        {
             return (count, smooth_count(f64::from(iteration), norm.to_scaled_complex().max_norm()));
         }
         y = sum(square(&sum(x, &[(POSITIVE, &y)])), &[(NEGATIVE, &norm), (POSITIVE, &c[1])]);

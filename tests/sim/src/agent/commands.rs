@@ -138,14 +138,20 @@ impl CommandTable {
 
 impl SimCommand {
     fn next_deadline(&self) -> Option<Instant> {
-        self.timeline.last().filter(|_| self.barrier.is_none()).map(|(due_at, _)| *due_at)
+        if self.barrier.is_some() {
+            return None;
+        }
+        self.timeline.last().map(|(due_at, _)| *due_at)
     }
 
     fn pop_due(&mut self, now: Instant) -> Option<PlannedAction> {
         self.next_deadline().filter(|due_at| *due_at <= now)?;
         // A successful command sends its output file just before it exits.
         let succeeds = matches!(self.timeline.last(), Some((_, PlannedAction::Exit(CommandExit::Success))));
-        self.output_file.take_if(|_| succeeds).map(PlannedAction::Write).or_else(|| Some(self.timeline.pop()?.1))
+        if succeeds && let Some(output_file) = self.output_file.take() {
+            return Some(PlannedAction::Write(output_file));
+        }
+        self.timeline.pop().map(|(_, action)| action)
     }
 
     fn into_completion(self, exit: CommandExit) -> AttemptCompletion {

@@ -543,8 +543,10 @@ impl SimAgent {
     fn signal_command(&mut self, attempt: AttemptId, exit: CommandExit) {
         let shutdown_delay =
             self.running_tasks.get(&attempt).and_then(|task| self.scenario.job_plan(*task).shutdown_delay);
-        let delay =
-            shutdown_delay.filter(|_| exit == CommandExit::Success).unwrap_or_else(|| self.rng.millis_between(1, 300));
+        let delay = match shutdown_delay {
+            Some(delay) if exit == CommandExit::Success => delay,
+            _ => self.rng.millis_between(1, 300),
+        };
         self.oracle.record_progress();
         self.commands.signal(attempt, exit, delay);
     }

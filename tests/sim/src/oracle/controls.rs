@@ -100,12 +100,14 @@ impl Oracle {
 impl OracleHistory {
     /// Returns the acknowledged hold, if any, that forbids this start on `machine`.
     pub(super) fn violated_hold(&self, start: &CommandStart, machine: MachineId) -> Option<SchedulingHold> {
-        let releasable_holds = [SchedulingHold::Pause, SchedulingHold::Drain(machine)]
-            .into_iter()
-            .filter(|_| !self.controls.is_release_requested);
+        let mut holds = Vec::new();
+        if !self.controls.is_release_requested {
+            holds.extend([SchedulingHold::Pause, SchedulingHold::Drain(machine)]);
+        }
+        holds.push(SchedulingHold::Cancel(start.task));
         // A hold is binding if the manager that starts the task connected to the agent after the hold was acknowledged,
         // or if the grace period has passed without faults.
-        releasable_holds.chain([SchedulingHold::Cancel(start.task)]).find(|hold| {
+        holds.into_iter().find(|hold| {
             self.controls.acked_holds.get(hold).is_some_and(|acked_at| {
                 start.session_opened_at > *acked_at
                     || (acked_at.elapsed() > HOLD_GRACE_PERIOD && self.is_stable_since(*acked_at))

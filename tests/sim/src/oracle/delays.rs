@@ -38,7 +38,9 @@ impl Oracle {
         let failures = history
             .executions_of(task)
             .filter(|execution| execution.exit == Some(CommandExit::Failure) && !history.is_outcome_lost(execution));
-        if let Some(initial_delay) = job.retry_wait.filter(|_| are_attempts_sequential && !may_skip_retry_delay)
+        if are_attempts_sequential
+            && !may_skip_retry_delay
+            && let Some(initial_delay) = job.retry_wait
             && let Some((failure_index, failed_at)) =
                 failures.filter_map(|execution| execution.exited_at).enumerate().last()
         {

@@ -54,9 +54,11 @@ impl Oracle {
         for (task, output) in &history.printed_output {
             add_fact(format!("length and CRC of the output of task {task}"), &digest(output));
         }
-        for job_index in (0..self.scenario.jobs.len() as u32).filter(|_| self.scenario.keeps_order) {
-            let order = history.print_order.iter().filter(|task| task.job.0 == job_index).map(|task| task.index);
-            add_fact(format!("order of the output of job {job_index}"), &Vec::from_iter(order));
+        if self.scenario.keeps_order {
+            for job_index in 0..self.scenario.jobs.len() as u32 {
+                let order = history.print_order.iter().filter(|task| task.job.0 == job_index).map(|task| task.index);
+                add_fact(format!("order of the output of job {job_index}"), &Vec::from_iter(order));
+            }
         }
         for (path, content) in self.project.read_all() {
             add_fact(format!("length and CRC of {path}"), &digest(&content));

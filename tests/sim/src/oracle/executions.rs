@@ -241,8 +241,8 @@ impl Oracle {
         {
             return Err((OracleRule::Cancel, format!("a cancel was acknowledged {:?} ago", acked_at.elapsed())));
         }
-        if let Some(hold) =
-            history.violated_hold(start, history.machine_of(start)).filter(|_| job.kind != JobKind::Service)
+        if job.kind != JobKind::Service
+            && let Some(hold) = history.violated_hold(start, history.machine_of(start))
         {
             return Err((OracleRule::Control, format!("{hold:?} was acknowledged")));
         }

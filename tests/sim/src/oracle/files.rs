@@ -62,7 +62,7 @@ impl Oracle {
 
     /// Checks that the project contains the output file of a task that was reported as completed.
     pub(super) fn check_output_file(&self, history: &OracleHistory, task: TaskId, delivery: DeliveryRecord) {
-        let attempt = delivery.attempt.filter(|_| delivery.state == TaskLifecycle::Completed);
+        let attempt = if delivery.state == TaskLifecycle::Completed { delivery.attempt } else { None };
         if let Some(execution) = attempt.and_then(|attempt| history.executions.get(&attempt))
             && let Some((path, content)) = &execution.behavior.output_file
             && execution.exit == Some(CommandExit::Success)

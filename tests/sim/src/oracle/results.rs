@@ -142,7 +142,7 @@ impl Oracle {
     pub(crate) fn check_finished_batch(&self, is_batch_cancelled: bool) {
         self.check_stdout_complete();
         let history = lock(&self.history);
-        let cancel_requested_at = history.cancel_requested_at.filter(|_| is_batch_cancelled);
+        let cancel_requested_at = if is_batch_cancelled { history.cancel_requested_at } else { None };
         let state_of = |task| history.deliveries.get(&task).map(|delivery| delivery.state);
         for (job_index, job) in self.scenario.jobs.iter().enumerate().filter(|(_, job)| job.kind != JobKind::Service) {
             let lacks_upstream_rows =

@@ -101,7 +101,9 @@ impl SimScenario {
             ]);
         }
         // An independent job keeps the batch running after the pipeline has failed, so that the user can retry it.
-        if let Some(job) = self.jobs.get_mut(JOIN_JOB + 1).filter(|_| rng.percent_chance(50)) {
+        if let Some(job) = self.jobs.get_mut(JOIN_JOB + 1)
+            && rng.percent_chance(50)
+        {
             job.dependency = None;
             job.files.input_job = None;
             job.tasks[0].duration = rng.millis_between(6_000, 12_000);

@@ -22,7 +22,10 @@ impl Interpreter {
     /// Parses a command line. A leading `env`, as in a `#!` line, and a final `-c` are redundant.
     pub fn parse(text: &str) -> Result<Self, ValueError> {
         let syntax_error = || ValueError::new("expected a shell and its options", "for example: bash -euo pipefail");
-        let words = shlex::split(text).filter(|_| !text.contains('\0')).ok_or_else(syntax_error)?;
+        if text.contains('\0') {
+            return Err(syntax_error());
+        }
+        let words = shlex::split(text).ok_or_else(syntax_error)?;
         let mut words = words.into_iter().skip_while(|word| base_name(word) == "env" || word == "-S");
         let mut interpreter = Self { program: words.next().ok_or_else(syntax_error)?, options: words.collect() };
         if !KNOWN_SHELLS.contains(&interpreter.name()) {

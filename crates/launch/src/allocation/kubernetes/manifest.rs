@@ -162,9 +162,11 @@ pub(super) fn job_state(pod: &Value, kubectl: &str) -> SchedulerJobState {
     let unscheduled_reason =
         find_condition("PodScheduled").filter(|condition| condition["status"] == "False").and_then(describe_status);
     let is_slow = age(&pod["metadata"]["creationTimestamp"]) > SLOW_START_THRESHOLD;
-    let slow_start_reason = describe_status(&worker_state["waiting"])
-        .filter(|_| is_slow)
-        .map(|reason| format!("{reason}; see: {kubectl} describe pod {name}"));
+    let slow_start_reason = if is_slow {
+        describe_status(&worker_state["waiting"]).map(|reason| format!("{reason}; see: {kubectl} describe pod {name}"))
+    } else {
+        None
+    };
     SchedulerJobState::Pending(
         unscheduled_reason.or(slow_start_reason).map(|reason| format!("the pod is pending ({reason})")),
     )

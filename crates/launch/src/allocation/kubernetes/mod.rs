@@ -87,7 +87,7 @@ impl KubernetesScheduler {
         }
         let script = self.kubectl_script(namespace, &[arguments, &[REQUEST_TIMEOUT_ARG, "--output=json"]].concat());
         let output = SubmitHost::Local.run(launch_context, script, input).await?;
-        let object = serde_json::from_str(&output.stdout).ok().filter(|_| output.is_success);
+        let object = if output.is_success { serde_json::from_str(&output.stdout).ok() } else { None };
         object.ok_or_else(|| parse_kubectl_error(&output.stderr, &self.kubectl(namespace)))
     }
 
@@ -259,7 +259,7 @@ pub async fn list_or_delete_orphaned_pods(
     let jobs: Vec<SchedulerJob> = pods.iter().filter(is_orphaned).map(|pod| scheduler.job_from_pod(pod)).collect();
     let names: Vec<String> = jobs.iter().map(|job| job.id.clone()).collect();
     // All of the pods are in one namespace, so they have the same delete command.
-    if let Some(delete_command) = jobs.first().and_then(|job| job.cancel_command.as_ref()).filter(|_| delete) {
+    if delete && let Some(delete_command) = jobs.first().and_then(|job| job.cancel_command.as_ref()) {
         let output = SubmitHost::Local.run(launch_context, format!("{delete_command} {}", names.join(" ")), "").await?;
         if !output.is_success {
             return Err(parse_kubectl_error(

@@ -145,9 +145,11 @@ impl ExternalScheduler for SlurmScheduler {
         let job_script = placeholder_script(&format!("{}-$SLURM_JOB_ID", context.batch_token), context.lease);
         let output = self.submit_host.run(context, sbatch_script, &job_script).await?;
         // `sbatch --parsable` prints `ID` or `ID;CLUSTER`.
-        let ids_and_clusters =
+        let mut ids_and_clusters =
             output.stdout.lines().map(|line| line.trim().split_once(';').unwrap_or((line.trim(), "")));
-        match ids_and_clusters.filter(|_| output.is_success).rfind(|(id, _)| parser::is_job_id(id)) {
+        let submitted_job =
+            if output.is_success { ids_and_clusters.rfind(|(id, _)| parser::is_job_id(id)) } else { None };
+        match submitted_job {
             Some((id, cluster)) => {
                 let cluster = Some(cluster.to_owned()).filter(|cluster| !cluster.is_empty());
                 Ok(SubmitOutcome::Accepted(

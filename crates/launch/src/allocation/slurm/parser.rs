@@ -77,7 +77,11 @@ impl SqueueEntry {
         let node_count = tres_count("node").unwrap_or(1);
         let mut resources: BTreeMap<String, u32> = tres_per_node.split(',').filter_map(parse_gres).collect();
         // `allocated_tres` covers the entire job, so its GPU count is a per-node count only if there is one node.
-        resources.extend(tres_count("gres/gpu").filter(|_| node_count == 1).map(|gpus| ("gpu".to_owned(), gpus)));
+        if node_count == 1
+            && let Some(gpus) = tres_count("gres/gpu")
+        {
+            resources.insert("gpu".to_owned(), gpus);
+        }
         (is_job_id(id) && !state.is_empty()).then(|| Self {
             id: id.to_owned(),
             cluster: None,

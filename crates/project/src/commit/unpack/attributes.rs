@@ -32,8 +32,8 @@ impl ResultUnpacker<'_> {
         if *content == CommittedContent::Directory {
             let Ok(metadata) = resolved_path.metadata() else { return false };
             let is_new = self.created_directories.contains(resolved_path);
-            let directory_mode =
-                DirectoryMode::new(metadata.mode(), mode_change.filter(|_| !is_new), *sent_mode, *UMASK);
+            let mode_change = if is_new { None } else { mode_change };
+            let directory_mode = DirectoryMode::new(metadata.mode(), mode_change, *sent_mode, *UMASK);
             return differs_from_explicit_mode(directory_mode.mode) || !(is_new || directory_mode.is_certain);
         }
         // An unchanged modification time means that the task ran `chmod`, rather than recreating the file.
@@ -70,9 +70,10 @@ impl ResultUnpacker<'_> {
             (FileEntryKind::Directory, ..) if sent_entry.mode & UNCHANGED_DIR_FLAG != 0 => sent_mode,
             (kind, Some((_, input_version)), _) => {
                 // The old mode is irrelevant if the task replaced a file with a directory, or the reverse.
-                input_version.mode_change.take_if(|_| {
-                    (*kind == FileEntryKind::Directory) != (input_version.content == Some(CommittedContent::Directory))
-                });
+                let was_directory = input_version.content == Some(CommittedContent::Directory);
+                if was_directory != (*kind == FileEntryKind::Directory) {
+                    input_version.mode_change = None;
+                }
                 input_version.mode_change = input_version
                     .mode_change
                     .map(|mode_change| ModeChange::from_sent_mode(mode_change.before, sent_mode, *UMASK));

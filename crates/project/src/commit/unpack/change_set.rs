@@ -60,7 +60,7 @@ impl ResultUnpacker<'_> {
                 }
                 // Blocked entries and cache entries never reach the project. They are stored only for successors.
                 (temp_path, destination) => {
-                    if let Some(temp_path) = temp_path.as_ref().filter(|_| task_has_successors) {
+                    if task_has_successors && let Some(temp_path) = temp_path.as_ref() {
                         self.committer.backups.link_into_version_store(content, temp_path)?;
                     }
                     if let Some(temp_path) = &temp_path {

@@ -158,7 +158,7 @@ impl ResultUnpacker<'_> {
                 }
                 directory_handle.set_modified(time_from_unix_nanos(entry.attributes.mtime_ns))?;
                 let local_mode = directory_handle.metadata()?.mode();
-                let mode_change = self.mode_change(&entry.local_path).filter(|_| !is_new);
+                let mode_change = if is_new { None } else { self.mode_change(&entry.local_path) };
                 let DirectoryMode { mode, .. } =
                     DirectoryMode::new(local_mode, mode_change, entry.sent_mode, *titan_fs::UMASK);
                 // If the directory is merely a parent of a declared output, a task can only remove permissions, not add

@@ -110,7 +110,7 @@ enum EntryDestination {
 
 impl<'a> ResultUnpacker<'a> {
     pub(super) fn new(committer: &'a Committer, task: TaskId, task_files: &'a TaskFiles) -> Self {
-        let declared_outputs = task_files.outputs.iter().filter(|_| task_files.has_declared_outputs());
+        let declared_outputs = task_files.declared_outputs().iter();
         Self {
             committer,
             task,

@@ -74,7 +74,10 @@ fn credentials_len(text: &str) -> Option<usize> {
     let authority = url.split('/').next()?;
     // An `@` in the path usually starts a git revision. After an invalid port, it ends a password that has a slash.
     let has_invalid_port = authority.rsplit_once(':').is_some_and(|(_, port)| port.parse::<u16>().is_err());
-    authority.rfind('@').or_else(|| url.rfind('@').filter(|_| has_invalid_port))
+    match authority.rfind('@') {
+        None if has_invalid_port => url.rfind('@'),
+        position => position,
+    }
 }
 
 #[cfg(test)]

@@ -164,7 +164,7 @@ impl PythonDependencies {
         let pyproject = read_toml(&dependency_dir.join(PYPROJECT_TOML))?;
         let has_file = |name: &str| dependency_dir.join(name).is_file();
         let workspace =
-            pyproject::find_workspace(dependency_dir).filter(|_| has_file(PYPROJECT_TOML)).unwrap_or_default();
+            if has_file(PYPROJECT_TOML) { pyproject::find_workspace(dependency_dir) } else { None }.unwrap_or_default();
         // A `uv.lock` in a parent workspace overrides these files; see `has_uv_lock` below.
         let input_files_in_dir = if has_file(UV_LOCK) && has_file(PYPROJECT_TOML) {
             vec![UV_LOCK]
@@ -209,8 +209,9 @@ impl PythonDependencies {
             })
             .or_else(|| venv.as_ref().map(|venv| (venv.python_version.clone(), venv.name)))
             .unwrap_or_default();
+        let has_lock = has_uv_lock || foreign_lock.is_some();
         let local_venv_name_and_packages =
-            venv.filter(|_| !has_uv_lock && foreign_lock.is_none()).map(|venv| (venv.name, venv.package_versions()));
+            if has_lock { None } else { venv.map(|venv| (venv.name, venv.package_versions())) };
         let mut key_hasher = BlobHasher::default();
         key_hasher.update(legacy_key_files.hash);
         key_hasher.update(additional_files.hash);

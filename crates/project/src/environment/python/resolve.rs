@@ -201,7 +201,7 @@ async fn resolution_from_pylock(context: &BuildContext<'_>, mut pylock: Table) -
         // Drop the local packages. Also drop a package with the project's own name, which appears if a dependency
         // requires a published release of the project.
         let project_name =
-            get_str(&dependencies.pyproject, "project.name").filter(|_| dependencies.is_installable_package);
+            if dependencies.is_installable_package { get_str(&dependencies.pyproject, "project.name") } else { None };
         let project_name = project_name.map(normalized_name);
         packages.retain(|package| {
             package.get("directory").is_none() && get_str(package, "name") != project_name.as_deref()

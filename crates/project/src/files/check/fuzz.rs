@@ -23,7 +23,10 @@ fn arbitrary_entry() -> FileEntry {
 fn arbitrary_stream() -> Vec<u8> {
     let mut stream = Vec::new();
     // Usually include an entry for each declared output, because a stream that lacks one is rejected.
-    for task_path in ["out", "x.png"].into_iter().filter(|_| !draw::one_in(8)) {
+    for task_path in ["out", "x.png"] {
+        if draw::one_in(8) {
+            continue;
+        }
         let entry = FileEntry { path: task_path.into(), mode: 0o755, mtime_ns: 0, kind: FileEntryKind::Directory };
         let payload = encode_entry(&entry).unwrap();
         stream.extend(encode_header(CaptureChannel::Entry, payload.len() as u32).into_iter().chain(payload));

@@ -19,7 +19,9 @@ unsafe extern "C" fn clock_gettime(clock: clockid_t, time: *mut timespec) -> c_i
         // This clock is read often, and `rustix` reads it without a syscall.
         let now = rustix::time::clock_gettime(ClockId::Monotonic);
         (now.tv_sec, now.tv_nsec)
-    } else if let Some(now) = wall_clock().filter(|_| clock == libc::CLOCK_REALTIME) {
+    } else if clock == libc::CLOCK_REALTIME
+        && let Some(now) = wall_clock()
+    {
         (now.as_secs().cast_signed(), now.subsec_nanos().into())
     } else {
         // SAFETY: the arguments are passed on unchanged.
