@@ -33,10 +33,12 @@ impl FrameRate {
             None => decimal_to_fraction(text.parse().ok()?),
         };
         let is_in_range = (1.0..=MAX_FRAMES_PER_SECOND).contains(&Self { numerator, denominator }.per_second());
-        (is_in_range && numerator <= MAX_TERM).then(|| {
-            let divisor = greatest_common_divisor(numerator, denominator);
-            Self { numerator: numerator / divisor, denominator: denominator / divisor }
-        })
+        if !is_in_range || numerator > MAX_TERM {
+            return None;
+        }
+
+        let divisor = greatest_common_divisor(numerator, denominator);
+        Some(Self { numerator: numerator / divisor, denominator: denominator / divisor })
     }
 
     pub(crate) fn per_second(self) -> f64 {

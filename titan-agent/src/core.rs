@@ -311,9 +311,12 @@ impl Agent {
         self.slots = slots.clamp(1, MAX_SLOTS);
         self.capacity = self.slots;
         // A report of reduced capacity may still be in flight to the manager, so send one that supersedes it.
-        effects.extend(was_constrained.then(|| {
-            AgentEffect::Send(ToManager::CapacityChanged { max_tasks: self.capacity, reason: String::new() })
-        }));
+        if was_constrained {
+            effects.push(AgentEffect::Send(ToManager::CapacityChanged {
+                max_tasks: self.capacity,
+                reason: String::new(),
+            }));
+        }
         effects.push(AgentEffect::SetSlots(self.slots));
     }
 

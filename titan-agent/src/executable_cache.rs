@@ -55,11 +55,10 @@ pub(crate) fn list_unused(dir: &Path, min_age: Duration) -> Vec<CacheEntry> {
         // Linux refuses to open a running executable for writing. An agent with its own libraries holds a lock instead.
         let is_running = !File::options().write(true).open(&path).is_ok_and(|file| file.try_lock().is_ok());
         let is_current = executable::path().is_ok_and(|current_exe| current_exe == path);
-        (!is_running && !is_current).then(|| CacheEntry {
-            path,
-            size_bytes: metadata.len(),
-            idle_time: cache::age(&metadata),
-        })
+        if is_running || is_current {
+            return None;
+        }
+        Some(CacheEntry { path, size_bytes: metadata.len(), idle_time: cache::age(&metadata) })
     };
     cache::dir_entries(dir).filter(|path| path.file_name().is_some_and(is_agent_name)).filter_map(to_entry).collect()
 }

@@ -301,7 +301,10 @@ pub(crate) fn collect_outside_files(
     files: Vec<PathBuf>,
     attempt_key: AttemptKey,
 ) -> Option<PathBuf> {
-    let collected_dir = (!files.is_empty()).then(|| scratch_dir.join(format!("{OUTSIDE_PREFIX}{attempt_key}")))?;
+    if files.is_empty() {
+        return None;
+    }
+    let collected_dir = scratch_dir.join(format!("{OUTSIDE_PREFIX}{attempt_key}"));
     let outside_dir = collected_dir.join("outside");
     fs::create_dir_all(&outside_dir).ok()?;
     for file in files {

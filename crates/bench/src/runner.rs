@@ -72,9 +72,10 @@ impl CommandRunner {
         // Keep reading stderr, or `titan` could block on a full pipe while shutting down.
         for _line in lines {}
         child.wait()?;
-        found_match
-            .then_some(seconds)
-            .ok_or_else(|| io::Error::other(format!("titan {workload} started no task: {last_line}")))
+        if !found_match {
+            return Err(io::Error::other(format!("titan {workload} started no task: {last_line}")));
+        }
+        Ok(seconds)
     }
 
     /// Runs a batch until it finishes or `should_stop` returns `true`.

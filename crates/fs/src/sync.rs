@@ -37,7 +37,9 @@ fn sync_paths(paths: &[&Path]) -> io::Result<()> {
         return paths.iter().try_for_each(|path| sync(path));
     }
     let dir = parent_dir(paths[0]);
-    if let Some(result) = (paths.len() > MAX_INDIVIDUAL_SYNCS).then(|| sync_file_system(dir)).flatten() {
+    if paths.len() > MAX_INDIVIDUAL_SYNCS
+        && let Some(result) = sync_file_system(dir)
+    {
         return result.map_err(|error| error_with_path(dir, &error));
     }
     fsync_concurrently(paths)?;

@@ -181,8 +181,8 @@ impl ReuseCache {
         let versions = versions.lock();
         let (hash, rows) = self.results.as_ref()?.index.record.jobs.get(versions.order.job_name(job))?.rows.as_ref()?;
         let files = array.definition.producers().into_iter().flat_map(|producer| versions.versions_of_job(producer));
-        (rows_source_hash(array, files.map(|(path, version)| (&path[..], version.content))) == *hash)
-            .then(|| rows.clone())
+        let current_hash = rows_source_hash(array, files.map(|(path, version)| (&path[..], version.content)));
+        (current_hash == *hash).then(|| rows.clone())
     }
 
     /// Makes a task count as reused, and its outputs visible to its successors, without changing the project.

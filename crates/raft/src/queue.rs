@@ -44,7 +44,10 @@ impl StorageInbox {
     /// Takes all pending messages and events. Returns `None` if there are none.
     pub(crate) fn take(&mut self) -> Option<Self> {
         let has_event = self.has_tick || self.has_connection_change || self.has_leader_request || self.is_closed;
-        (has_event || !self.messages.is_empty()).then(|| std::mem::take(self))
+        if !has_event && self.messages.is_empty() {
+            return None;
+        }
+        Some(std::mem::take(self))
     }
 }
 

@@ -67,7 +67,10 @@ impl ImageSink {
     ) -> io::Result<Self> {
         let size = params.tiling.size;
         let mut open = |name: &str| -> io::Result<Option<BufferedOutput>> {
-            requested_outputs.contains(name).then(|| output_factory.create(name, None).map(BufWriter::new)).transpose()
+            if !requested_outputs.contains(name) {
+                return Ok(None);
+            }
+            output_factory.create(name, None).map(BufWriter::new).map(Some)
         };
         let png_writer =
             open(IMAGE_OUTPUT)?.map(|file| PngWriter::with_comment(file, size, location_text)).transpose()?;

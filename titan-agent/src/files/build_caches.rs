@@ -68,8 +68,12 @@ impl BuildCacheChanges<'_> {
     fn validate_and_reserve(&self, task_dir: &Path, sent_bytes: &AtomicU64) -> Result<(), BuildCacheError> {
         for change in &self.writes {
             let abs_path = task_dir.join(as_path(&change.path));
-            let find_open_error =
-                || (!abs_path.is_symlink()).then(|| File::open(&abs_path))?.err().map(ArchiveEntryError::Unreadable);
+            let find_open_error = || {
+                if abs_path.is_symlink() {
+                    return None;
+                }
+                File::open(&abs_path).err().map(ArchiveEntryError::Unreadable)
+            };
             if let Some(source) = archive::find_entry_error(task_dir, &change.path).or_else(find_open_error) {
                 return Err(BuildCacheError::Entry { path: as_path(&change.path).to_owned(), source });
             }

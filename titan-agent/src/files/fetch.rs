@@ -276,7 +276,11 @@ impl BlobFetcher {
     fn attempts_waiting_for(&self, set_id: FileSetId) -> Vec<AttemptId> {
         match set_id {
             FileSetId::Attempt(attempt) => {
-                self.waiting_attempts.contains(&attempt).then_some(attempt).into_iter().collect()
+                if self.waiting_attempts.contains(&attempt) {
+                    vec![attempt]
+                } else {
+                    Vec::new()
+                }
             }
             FileSetId::Job(_) => self
                 .waiting_attempts

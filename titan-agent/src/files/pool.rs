@@ -225,7 +225,7 @@ impl WorkspacePermit {
     pub(crate) fn release_workspace(self, project: Option<ProjectId>, workspace: TaskWorkspace) {
         let mut state = lock(&self.pool.state);
         state.idle.push((project, workspace));
-        let evicted = (state.idle.len() > state.peak_permits).then(|| state.idle.remove(0));
+        let evicted = if state.idle.len() > state.peak_permits { Some(state.idle.remove(0)) } else { None };
         drop(state);
         if let Some((_, workspace)) = evicted {
             cache::force_remove(&workspace.path);

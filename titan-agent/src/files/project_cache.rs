@@ -37,9 +37,10 @@ type WorkspaceManifest = (String, Vec<FileEntry>, Vec<Option<MetadataStamp>>);
 
 /// Moves workspaces into the cache. Then evicts expired entries, and the oldest entries that do not fit in `max_bytes`.
 pub(crate) fn store_all(workspaces: Vec<(ProjectId, TaskWorkspace)>, max_bytes: u64) {
-    let Some(Ok(projects_dir)) = (!workspaces.is_empty()).then(|| cache::create_subdirectory(CACHE_SUBDIR)) else {
+    if workspaces.is_empty() {
         return;
-    };
+    }
+    let Ok(projects_dir) = cache::create_subdirectory(CACHE_SUBDIR) else { return };
     for (project, workspace) in workspaces {
         let name = format!(
             "{:016x}-{}-{:x}",

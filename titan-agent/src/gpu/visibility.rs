@@ -203,10 +203,9 @@ impl AllowedGpus {
         }
         env_vars.push((INTEL_ENV, device_list));
         // By default, CUDA orders devices by speed, whereas `nvidia-smi` orders them by PCI bus ID.
-        env_vars.extend(
-            (use_pci_order && !self.is_inherited && get_env(CUDA_ORDER_ENV).is_none())
-                .then(|| (CUDA_ORDER_ENV, PCI_ORDER.to_owned())),
-        );
+        if use_pci_order && !self.is_inherited && get_env(CUDA_ORDER_ENV).is_none() {
+            env_vars.push((CUDA_ORDER_ENV, PCI_ORDER.to_owned()));
+        }
         env_vars
     }
 }

@@ -230,7 +230,7 @@ impl CheckpointSaver {
         let is_unchanged = || *expected_fingerprint == fingerprint(&self.working_dir, &self.config);
         let Some((last_path, _)) = expected_fingerprint.last() else { return (Ok(()), true) };
         let last_full_path = self.working_dir.join(as_path(last_path));
-        let last_file = last_full_path.is_file().then(|| File::open(&last_full_path).ok()).flatten();
+        let last_file = if last_full_path.is_file() { File::open(&last_full_path).ok() } else { None };
         let size_and_mtime = || {
             let metadata = last_file.as_ref()?.metadata().ok()?;
             Some((metadata.len(), metadata.modified().ok()?))

@@ -64,8 +64,12 @@ pub(super) fn detect_oom_kill(
         // The task's cgroup recorded no OOM kill.
         Some(None) => None,
         // Without a cgroup, infer an OOM kill from the exit status and the host's OOM kill counter.
-        None => (exit_info.is_some_and(|exit_info| was_killed_by(Signal::KILL, exit_info))
-            && attempt.host.resources.oom_detector.poll_recent_kill())
-        .then_some(TerminationReason::HostOutOfMemory),
+        None => {
+            let was_killed = exit_info.is_some_and(|exit_info| was_killed_by(Signal::KILL, exit_info));
+            if !was_killed {
+                return None;
+            }
+            attempt.host.resources.oom_detector.poll_recent_kill().then_some(TerminationReason::HostOutOfMemory)
+        }
     }
 }

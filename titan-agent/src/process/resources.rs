@@ -60,9 +60,11 @@ impl ResourceAllocator {
         let gpu_request =
             GpuRequest { thousandths: job.required_gpu_thousandths(), is_exclusive: job.gpu_thousandths > 0 };
         let get_env = |name: &str| environment.get(name).map(|value| value.to_string_lossy().into_owned());
-        let gpu_assignment = (gpu_request.thousandths > 0)
-            .then(|| self.gpus.assign(gpu_request, &get_env, host_name, on_busy))
-            .transpose()?;
+        let gpu_assignment = if gpu_request.thousandths > 0 {
+            Some(self.gpus.assign(gpu_request, &get_env, host_name, on_busy)?)
+        } else {
+            None
+        };
         let mut grant = self.acquire_non_gpu_resources(job);
         grant.gpu_assignment = gpu_assignment;
         Ok(grant)
@@ -97,8 +99,10 @@ impl ResourceAllocator {
         max_bytes: u64,
         scratch: &ScratchDirs,
     ) -> Option<TaskCgroup> {
-        let parent_cgroup =
-            (max_bytes > 0).then(|| self.parent_cgroup.get_or_init(|| DelegatedCgroup::acquire(&scratch.id)))?;
+        if max_bytes == 0 {
+            return None;
+        }
+        let parent_cgroup = self.parent_cgroup.get_or_init(|| DelegatedCgroup::acquire(&scratch.id));
         parent_cgroup.as_ref()?.create_task_cgroup(&attempt.to_string(), max_bytes).ok()
     }
 }

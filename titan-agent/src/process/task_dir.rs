@@ -116,9 +116,11 @@ impl TaskDirectory {
             !is_stop_requested(stop_pipe)
         };
         loop {
-            let cached_workspace = (is_pooled && !host.workspace_pool.has_idle(&request))
-                .then(|| take_cached_workspace(attempt, scratch_dir))
-                .flatten();
+            let cached_workspace = if is_pooled && !host.workspace_pool.has_idle(&request) {
+                take_cached_workspace(attempt, scratch_dir)
+            } else {
+                None
+            };
             let (mut permit, idle_workspace) = match (is_pooled, cached_workspace) {
                 (true, Some(cached_workspace)) => {
                     (Some(host.workspace_pool.acquire_without_waiting()), Some(cached_workspace))

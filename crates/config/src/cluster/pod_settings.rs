@@ -108,9 +108,10 @@ pub(super) fn read(host_section: &mut SectionReader<'_, '_>) -> Option<Pod> {
             is_valid = false;
         }
     }
-    require_image_or_template(is_valid.then_some(pod)?)
-        .map_err(|kind| host_section.reject_value("kubernetes", kind.to_string(), ""))
-        .ok()
+    if !is_valid {
+        return None;
+    }
+    require_image_or_template(pod).map_err(|kind| host_section.reject_value("kubernetes", kind.to_string(), "")).ok()
 }
 
 fn apply_setting(pod: &mut Pod, key: &str, value: &str) -> Result<(), PodSettingError> {

@@ -207,10 +207,10 @@ impl SshLauncher {
             return Ok(master);
         }
         let refusal = history.recent_refusal().await.unwrap_or(refusal);
-        let Some(mut prompt) = refusal.prompt_may_help.then(|| terminal_lock.start_prompt(&self.host_name)).flatten()
-        else {
+        if !refusal.prompt_may_help {
             return Err(refusal.error);
-        };
+        }
+        let Some(mut prompt) = terminal_lock.start_prompt(&self.host_name) else { return Err(refusal.error) };
         match SshMaster::start_interactive(&mut prompt, &self.destination, config, &context.ssh).await {
             Ok(master) => {
                 let master = Arc::new(master);

@@ -309,10 +309,9 @@ impl Committer {
                         content: CommittedContent::Deleted,
                     });
                 }
-                outcome.notes.extend(
-                    needs_multiple_writers_warning
-                        .then(|| (committed_path.clone(), OutputNoteKind::Caveat(OutputCaveat::MultipleWriters))),
-                );
+                if needs_multiple_writers_warning {
+                    outcome.notes.push((committed_path.clone(), OutputNoteKind::Caveat(OutputCaveat::MultipleWriters)));
+                }
             }
             CommitDecision::SaveUnderOtherName { saved_as, conflicting_path, other_task } => {
                 let resolved_saved_as = resolve_path(&self.project.root, &saved_as);

@@ -62,7 +62,7 @@ impl JobEnvironments {
         }
         let mut dependencies = Vec::new();
         for job in self.0.iter().map(|environment| environment.first_job(batch)) {
-            let files = job.has_venv.then(|| PythonDependencies::for_job(&batch.root, job)).transpose()?;
+            let files = if job.has_venv { Some(PythonDependencies::for_job(&batch.root, job)?) } else { None };
             if let Some(warning) = files.as_ref().and_then(PythonDependencies::unsupported_file_warning) {
                 (reporter.warn)(&warning);
             }

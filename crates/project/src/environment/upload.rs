@@ -100,7 +100,8 @@ fn read_reply(path: &Path, request: &BlobRequest, should_compress: bool) -> io::
     let mut data = vec![0; request.length_bytes as usize];
     File::open(path)?.file().read_exact_at(&mut data, request.offset)?;
     let reply = reply_to(request, data);
-    let (encoding, data) = match should_compress.then(|| compression::deflate(&reply)).flatten() {
+    let deflated = if should_compress { compression::deflate(&reply) } else { None };
+    let (encoding, data) = match deflated {
         Some(deflated) => (BlobEncoding::Deflate, deflated),
         None => (BlobEncoding::Plain, reply),
     };

@@ -78,7 +78,10 @@ pub struct OutputCheck {
 impl OutputCheck {
     /// Returns `None` if the task has no output files.
     pub fn new(files: &TaskFiles) -> Option<Self> {
-        (!files.outputs.is_empty()).then(|| Self {
+        if files.outputs.is_empty() {
+            return None;
+        }
+        Some(Self {
             outputs: files.outputs.clone(),
             record_splitter: RecordSplitter::default(),
             entry_decoder: FileEntryDecoder::default(),

@@ -124,7 +124,7 @@ impl TaskChunk {
             let Range { start: offset, end } = range;
             let size_bytes = end - offset;
             let needs_hash = options.needs_hash_for_reuse || !options.is_local && single_use_id.is_none();
-            let hash = needs_hash.then(|| hash_range(&file, range)).transpose().map_err(cannot_read)?;
+            let hash = if needs_hash { Some(hash_range(&file, range).map_err(cannot_read)?) } else { None };
             let content = match hash.or(single_use_id) {
                 Some(blob) if !options.is_local => {
                     builder.add_source(

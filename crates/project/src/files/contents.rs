@@ -157,8 +157,11 @@ impl InputHasher {
                     (FileEntryKind::File { size_bytes: stamp.size_bytes, content }, Some(blob))
                 }
                 InputFileKind::File { stamp } if is_local_agent => {
-                    let blob =
-                        self.needs_hash_for_reuse.then(|| self.get_or_compute_hash(&local_path, stamp)).transpose()?;
+                    let blob = if self.needs_hash_for_reuse {
+                        Some(self.get_or_compute_hash(&local_path, stamp)?)
+                    } else {
+                        None
+                    };
                     let path_bytes = std::os::unix::ffi::OsStringExt::into_vec(local_path.into_os_string());
                     (
                         FileEntryKind::File {

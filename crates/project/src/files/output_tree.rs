@@ -77,7 +77,8 @@ impl FileTree for OutputTree<'_> {
         let path = self.normalize(path);
         match self.files.get(&path) {
             Some(version) if !version.content.is_unchanged() => Ok(false),
-            _ => self.directories.contains_key(&path).then_some(true).ok_or_else(not_produced),
+            _ if self.directories.contains_key(&path) => Ok(true),
+            _ => Err(not_produced()),
         }
     }
 

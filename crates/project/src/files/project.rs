@@ -235,7 +235,7 @@ impl ProjectWalker {
     /// Returns the text of an ignore file without its byte order mark, or an empty string if it cannot be read. Fails
     /// if the file is in the project and is encoded in UTF-16.
     fn read_ignore_file(&self, file: &Path) -> Result<String, InputError> {
-        let bytes = file.is_file().then(|| fs::read(file).ok()).flatten().unwrap_or_default();
+        let bytes = if file.is_file() { fs::read(file).unwrap_or_default() } else { Vec::new() };
         if matches!(bytes[..], [0xff, 0xfe, ..] | [0xfe, 0xff, ..]) && file.starts_with(&self.root) {
             return Err(InputError::Utf16IgnoreFile(printable_path(self.task_path_of(file))));
         }
@@ -333,7 +333,10 @@ fn compile_patterns(
     let mut builder = GitignoreBuilder::new(directory);
     builder.case_insensitive(case == CaseSensitivity::Insensitive).ok()?;
     let valid_count = lines.filter(|line| builder.add_line(None, line).is_ok()).count();
-    (valid_count > 0).then(|| builder.build().ok()).flatten().map(Rc::new)
+    if valid_count == 0 {
+        return None;
+    }
+    builder.build().ok().map(Rc::new)
 }
 
 #[cfg(test)]

@@ -440,9 +440,11 @@ impl VersionIndex {
         content: CommittedContent,
     ) -> FileAuthor {
         // If no task wrote this exact path, one may have committed the same file under another path.
-        let alias = (!self.has_authored_commit_at(path_to_bytes(path)))
-            .then(|| self.inode_index.find_alias(root, path))
-            .flatten();
+        let alias = if self.has_authored_commit_at(path_to_bytes(path)) {
+            None
+        } else {
+            self.inode_index.find_alias(root, path)
+        };
         let path = alias.unwrap_or_else(|| path_to_bytes(path).into());
         let author_of_blob = |blob: BlobId| {
             let key = |task: Option<TaskId>| (PathKey::clone(&path), blob, task);

@@ -241,7 +241,11 @@ impl ResultIndex {
             }
             (RecordedSignature::Legacy { identity, .. }, _) => {
                 let matches = |(other, not_before_ms)| other == *identity && not_before_ms <= result.origin.ran_at_ms;
-                self.legacy_identities(query).into_iter().any(matches).then_some(()).ok_or(RerunReason::LegacyMismatch)
+                if self.legacy_identities(query).into_iter().any(matches) {
+                    Ok(())
+                } else {
+                    Err(RerunReason::LegacyMismatch)
+                }
             }
         }
     }

@@ -181,7 +181,7 @@ fn build_input_sets(
     let build_input_set = |(jobs, files): (Vec<JobId>, Vec<InputFile>)| {
         let implied_entries = implied_directory_entries(&files, root);
         // Use a dedicated pool, so that its threads exit once hashing is done.
-        let pool = files.iter().any(needs_hash).then(|| rayon::ThreadPoolBuilder::new().build().ok()).flatten();
+        let pool = if files.iter().any(needs_hash) { rayon::ThreadPoolBuilder::new().build().ok() } else { None };
         let entries: Result<Vec<SnapshotEntry>, InputError> = match pool {
             Some(pool) => pool.install(|| files.into_par_iter().map(build_entry).collect()),
             None => files.into_iter().map(build_entry).collect(),

@@ -35,7 +35,8 @@ pub fn command_line(job: &Job, values: &[Vec<u8>], number: u64) -> Vec<u8> {
         ]
         .concat();
     }
-    match (&job.stdin, job.stdin.is_chunk().then(|| InputChunk::from_values(values)).flatten()) {
+    let chunk = if job.stdin.is_chunk() { InputChunk::from_values(values) } else { None };
+    match (&job.stdin, chunk) {
         (StdinSpec::FileChunk { path, .. }, Some(chunk)) => {
             [&chunk_command(path, &chunk)[..], b" | ", &shell::join_quoted(&args)].concat()
         }

@@ -36,7 +36,7 @@ impl JobNameIndex {
         if index.is_none() {
             // Searching for a similar name is slow, so skip it if there are already too many errors to show this one.
             let suggestion =
-                (!errors.is_full()).then(|| closest_match(name, self.indices.keys().map(String::as_str))).flatten();
+                if errors.is_full() { None } else { closest_match(name, self.indices.keys().map(String::as_str)) };
             let hint = suggestion.map(|suggestion| format!("did you mean '{suggestion}'?")).unwrap_or_default();
             errors.add(span, format!("unknown job '{}'", shorten(name)), hint);
         }

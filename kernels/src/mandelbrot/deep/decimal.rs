@@ -108,9 +108,10 @@ impl Decimal {
         let leading_zeros = (-self.point_position).max(0) as usize;
         let fraction_digits: Vec<u8> =
             std::iter::repeat_n(0, leading_zeros).chain(fraction_digits.iter().copied()).collect();
-        (integer_digits.len() < 19).then(|| {
-            FixedPoint::from_decimal_digits(self.is_negative, integer_part, fraction_digits.into_iter(), limb_count)
-        })
+        if integer_digits.len() >= 19 {
+            return None;
+        }
+        Some(FixedPoint::from_decimal_digits(self.is_negative, integer_part, fraction_digits.into_iter(), limb_count))
     }
 }
 

@@ -165,7 +165,10 @@ fn refine_nucleus(
             let decimal_places = (-f64::from(tolerance.exponent()) * std::f64::consts::LOG10_2).max(0.0) as usize;
             let center =
                 format!("{},{}", c[0].to_decimal_string(decimal_places), c[1].to_decimal_string(decimal_places));
-            return Ok(is_cardioid.then(|| Minibrot {
+            if !is_cardioid {
+                return Ok(None);
+            }
+            return Ok(Some(Minibrot {
                 center,
                 width: size.mul_parts(VIEW_WIDTH_FACTOR, 0.0).to_scientific_string(),
                 period,

@@ -135,8 +135,10 @@ impl DeepLocation {
         let pixel_spacing = ScaledComplex::decode(*pixel_spacing)
             .filter(|pixel_spacing| SPACING_EXPONENT_RANGE.contains(&pixel_spacing.exponent()))?;
         let (re, im) = center_bytes.split_at_checked(FixedPoint::encoded_len(limbs_for_spacing(&pixel_spacing)))?;
-        (re.len() == im.len())
-            .then_some(Self { center: [FixedPoint::decode(re)?, FixedPoint::decode(im)?], pixel_spacing })
+        if re.len() != im.len() {
+            return None;
+        }
+        Some(Self { center: [FixedPoint::decode(re)?, FixedPoint::decode(im)?], pixel_spacing })
     }
 }
 

@@ -71,12 +71,10 @@ impl SimScenario {
     /// Returns `None` if the scenario has no manager changes.
     pub(crate) fn baseline(&self) -> Option<Self> {
         let schedule = vec![(Duration::ZERO, ScheduleStep::User(UserCommand::Run, None))];
-        (!self.manager_changes.is_empty()).then(|| Self {
-            schedule,
-            manager_changes: Vec::new(),
-            has_slow_reader: false,
-            ..self.clone()
-        })
+        if self.manager_changes.is_empty() {
+            return None;
+        }
+        Some(Self { schedule, manager_changes: Vec::new(), has_slow_reader: false, ..self.clone() })
     }
 
     /// Makes the batch halt in a deterministic state.

@@ -146,7 +146,7 @@ impl SimScenario {
 
     /// Returns the task whose output file is the part of `task`, if that part comes from a glob.
     pub(crate) fn part_producer(&self, task: TaskId) -> Option<TaskId> {
-        (self.row_source == Some(RowSource::Glob) && task.job.0 as usize == FAN_OUT_JOB)
-            .then(|| TaskId { index: task.index / self.group_count(), ..LISTING_TASK })
+        let reads_one_part = self.row_source == Some(RowSource::Glob) && task.job.0 as usize == FAN_OUT_JOB;
+        reads_one_part.then(|| TaskId { index: task.index / self.group_count(), ..LISTING_TASK })
     }
 }

@@ -179,7 +179,10 @@ pub(super) fn generate_service(rng: &mut SeededRng) -> JobPlan {
 }
 
 fn generate_jobs(rng: &mut SeededRng, total_slots: u32) -> Vec<JobPlan> {
-    let mut jobs: Vec<JobPlan> = rng.percent_chance(10).then(|| generate_service(rng)).into_iter().collect();
+    let mut jobs = Vec::new();
+    if rng.percent_chance(10) {
+        jobs.push(generate_service(rng));
+    }
     let job_count = rng.pick(&[1, 1, 1, 2, 3]);
     let task_count = rng.between(5, 30);
     // Choose task durations so that the batch outlasts most of the schedule.

@@ -113,7 +113,8 @@ fn requests_respect_in_flight_limit() {
     assert_eq!(requested_streams(&events).len() as u64, MAX_IN_FLIGHT_BYTES / MAX_BLOB_CHUNK_BYTES);
     let mut sent_bytes = 0;
     let mut pending_streams = requested_streams(&events);
-    while let Some(stream) = (!pending_streams.is_empty()).then(|| pending_streams.remove(0)) {
+    while !pending_streams.is_empty() {
+        let stream = pending_streams.remove(0);
         let events = fetcher.deliver_chunk(stream, &large_blob[..MAX_BLOB_CHUNK_BYTES as usize]);
         sent_bytes += MAX_BLOB_CHUNK_BYTES;
         pending_streams.extend(requested_streams(&events));

@@ -82,7 +82,10 @@ impl SqueueEntry {
         {
             resources.insert("gpu".to_owned(), gpus);
         }
-        (is_job_id(id) && !state.is_empty()).then(|| Self {
+        if !is_job_id(id) || state.is_empty() {
+            return None;
+        }
+        Some(Self {
             id: id.to_owned(),
             cluster: None,
             state: state.to_owned(),

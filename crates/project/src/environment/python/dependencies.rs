@@ -380,13 +380,14 @@ impl PythonDependencies {
     /// Returns a warning if `python` is not the version that `uv run` would use.
     pub(super) fn version_warning(&self, python: &Python) -> Option<String> {
         let pinned_version = self.pinned_version.iter().map(u32::to_string).collect::<Vec<_>>().join(".");
-        (!python.version.starts_with(&self.pinned_version)).then(|| {
-            format!(
-                "using Python {}, although {} has {pinned_version}",
-                super::format_version(python),
-                self.pinned_version_source
-            )
-        })
+        if python.version.starts_with(&self.pinned_version) {
+            return None;
+        }
+        Some(format!(
+            "using Python {}, although {} has {pinned_version}",
+            super::format_version(python),
+            self.pinned_version_source
+        ))
     }
 }
 

@@ -69,8 +69,10 @@ impl ForeignLock {
                 "using {file_name}, which does not match the Pipfile for {outdated_names}; run 'pipenv lock'"
             ));
         }
-        (!untranslated_names.is_empty())
-            .then(|| format!("cannot use {file_name} for {untranslated_names}; {}", self.export_instruction()))
+        if untranslated_names.is_empty() {
+            return None;
+        }
+        Some(format!("cannot use {file_name} for {untranslated_names}; {}", self.export_instruction()))
     }
 
     /// Reads `poetry.lock`. Its versions become constraints rather than requirements, because it also lists the

@@ -44,7 +44,10 @@ pub(super) fn find_generated_modules(source_dir: &Path) -> Vec<PathBuf> {
 /// Returns `true` if `source_dir` has extension modules, and all of them are newer than its native source files.
 pub(super) fn has_up_to_date_extension_modules(source_dir: &Path) -> bool {
     let mtime_if_suffix_matches = |path: &Path, suffixes: &[&str]| {
-        suffixes.contains(&path.extension()?.to_str()?).then(|| fs::metadata(path).ok()?.modified().ok())?
+        if !suffixes.contains(&path.extension()?.to_str()?) {
+            return None;
+        }
+        fs::metadata(path).ok()?.modified().ok()
     };
     find_generated_modules(source_dir)
         .iter()

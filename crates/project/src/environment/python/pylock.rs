@@ -71,9 +71,10 @@ pub(super) fn outdated_warning(lock: &Value, directory: &Path, pyproject: &Value
         .map(str::trim)
         .filter(|requirement| satisfies(lock, requirement) == Some(false))
         .collect();
-    (!unsatisfied.is_empty()).then(|| {
-        format!("using {PYLOCK_TOML}, which does not satisfy {}; regenerate it", printable(&unsatisfied.join(", ")))
-    })
+    if unsatisfied.is_empty() {
+        return None;
+    }
+    Some(format!("using {PYLOCK_TOML}, which does not satisfy {}; regenerate it", printable(&unsatisfied.join(", "))))
 }
 
 /// Checks a requirement such as `lib[extra]>=2`. Returns `None` for options, paths, URLs and requirements with markers.

@@ -85,13 +85,15 @@ pub(super) fn find_workspace(directory: &Path) -> Option<UvWorkspace> {
         };
         let project_path = directory.strip_prefix(ancestor).ok()?.to_str()?;
         let matches_any = |key| patterns(key).any(|pattern| glob_match(pattern, project_path));
-        (depth == 0 || (matches_any("members") && !matches_any("exclude"))).then(|| {
-            let root = PathBuf::from("../".repeat(depth));
-            let members = patterns("members")
-                .flat_map(|pattern| expand_dir_glob(ancestor, pattern))
-                .map(|member| root.join(member));
-            UvWorkspace { members: members.collect(), root }
-        })
+        let is_in_workspace = depth == 0 || (matches_any("members") && !matches_any("exclude"));
+        if !is_in_workspace {
+            return None;
+        }
+
+        let root = PathBuf::from("../".repeat(depth));
+        let members =
+            patterns("members").flat_map(|pattern| expand_dir_glob(ancestor, pattern)).map(|member| root.join(member));
+        Some(UvWorkspace { members: members.collect(), root })
     })
 }
 

@@ -191,8 +191,10 @@ async fn resolution_from_pylock(context: &BuildContext<'_>, mut pylock: Table) -
     {
         pylock.remove("requires-python");
     }
-    let mut local_package_dirs: Vec<_> =
-        dependencies.is_installable_package.then(|| dependencies.dependency_dir.clone()).into_iter().collect();
+    let mut local_package_dirs = Vec::new();
+    if dependencies.is_installable_package {
+        local_package_dirs.push(dependencies.dependency_dir.clone());
+    }
     for path in selected_package_dirs(context, &pylock).await? {
         local_package_dirs.push(fs::canonicalize(base_dir.join(path))?);
     }
