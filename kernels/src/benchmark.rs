@@ -188,8 +188,10 @@ impl BenchImage {
         self.measure_encoder(|file| {
             let size = Size::square(self.side_pixels);
             let mut writer = PngWriter::new(file, size)?;
-            let mut bands = self.rgb.chunks(self.side_pixels as usize * 3 * png::band_rows(size) as usize);
-            bands.try_for_each(|rgb| writer.write_bands(&[rgb]))?;
+            let bands = self.rgb.chunks(self.side_pixels as usize * 3 * png::band_rows(size) as usize);
+            for rgb in bands {
+                writer.write_bands(&[rgb])?;
+            }
             writer.finish().map(drop)
         })
     }

@@ -95,7 +95,10 @@ impl fmt::Display for ServiceEndpoint {
             [] | [_] => f.write_str(&self.format_address(None).unwrap_or_default()),
             ports => {
                 write!(f, "{}", self.address)?;
-                ports.iter().try_for_each(|(name, number)| write!(f, " {name}={number}"))
+                for (name, number) in ports.iter() {
+                    write!(f, " {name}={number}")?;
+                }
+                Ok(())
             }
         }
     }

@@ -135,7 +135,11 @@ impl Bench {
                     BenchSection::Startup => startup::measure(&mut self)?,
                     BenchSection::Tasks => tasks::measure(&mut self)?,
                     BenchSection::Array => array::measure(&mut self)?,
-                    BenchSection::Hosts => hosts.iter().try_for_each(|hosts| hosts::measure(&mut self, hosts))?,
+                    BenchSection::Hosts => {
+                        for hosts in hosts.iter() {
+                            hosts::measure(&mut self, hosts)?;
+                        }
+                    }
                 }
             }
         }

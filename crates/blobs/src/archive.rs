@@ -181,7 +181,10 @@ pub fn pack_all(root: &Path, write: &mut dyn FnMut(Vec<u8>) -> io::Result<()>) -
     let mut paths = BTreeSet::new();
     list_recursive(root, b"", &mut paths)?;
     let mut sink = |channel, bytes: &[u8]| write([&encode_header(channel, bytes.len() as u32)[..], bytes].concat());
-    paths.iter().try_for_each(|rel_path| pack_entry(root, rel_path, ContentSource::Inline, None, &mut sink))
+    for rel_path in paths.iter() {
+        pack_entry(root, rel_path, ContentSource::Inline, None, &mut sink)?;
+    }
+    Ok(())
 }
 
 /// Unpacks an archive incrementally.
@@ -278,10 +281,11 @@ impl ArchiveUnpacker {
             }
             (CaptureChannel::Content, _) => Err(io::Error::other("the archive has more data than its files")),
             (CaptureChannel::Entry, _) => {
-                self.decoder.push(bytes).map_err(io::Error::other)?.iter().try_for_each(|entry| {
+                for entry in self.decoder.push(bytes).map_err(io::Error::other)?.iter() {
                     self.finish()?;
-                    self.create_entry(entry).map_err(|error| error_with_path(&entry.path, &error))
-                })
+                    self.create_entry(entry).map_err(|error| error_with_path(&entry.path, &error))?;
+                }
+                Ok(())
             }
         }
     }
@@ -303,7 +307,9 @@ impl ArchiveUnpacker {
                 _ => DirBuilder::new().mode(mode & 0o777 | 0o700).create(dir),
             }
         };
-        parent_dirs(&entry.path).try_for_each(|parent| create_dir(parent, 0o777))?;
+        for parent in parent_dirs(&entry.path) {
+            create_dir(parent, 0o777)?;
+        }
         let dest = self.root.join(as_path(&entry.path));
         if entry.kind != FileEntryKind::Directory {
             // Remove any existing file. An entry that replaces an earlier one must not be counted twice.

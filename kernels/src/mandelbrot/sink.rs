@@ -153,9 +153,14 @@ impl ImageSink {
         }
         let reader = BandReader { params: &self.params, tile_states: &self.tile_states, results };
         self.band_buffers.resize_with(group.len().max(self.band_buffers.len()), Vec::new);
-        group.iter().zip(&mut self.band_buffers).try_for_each(|(rows, band)| reader.read_rgb(rows.clone(), band))?;
+        for (rows, band) in group.iter().zip(&mut self.band_buffers) {
+            reader.read_rgb(rows.clone(), band)?;
+        }
         let bands: Vec<&[u8]> = self.band_buffers[..group.len()].iter().map(Vec::as_slice).collect();
-        self.png_writer.iter_mut().try_for_each(|png_writer| png_writer.write_bands(&bands))
+        if let Some(png_writer) = &mut self.png_writer {
+            png_writer.write_bands(&bands)?;
+        }
+        Ok(())
     }
 
     /// Copies the bands that hosts have compressed to the image. Missing tiles are filled with stripes.

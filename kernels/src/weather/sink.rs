@@ -51,7 +51,9 @@ impl FieldFiles {
     /// Writes `values` to the `.npy` file as numbers, and to the PNG file as the colors of `scale`.
     fn write(mut self, size: Size, values: &[f64], scale: ColorScale) -> io::Result<()> {
         npy::write_header(&mut self.npy_file, ElementType::F64, size)?;
-        values.iter().try_for_each(|value| self.npy_file.write_all(&value.to_le_bytes()))?;
+        for value in values.iter() {
+            self.npy_file.write_all(&value.to_le_bytes())?;
+        }
         self.npy_file.flush()?;
         let columns = size.width as usize;
         let mut png_writer = PngWriter::new(self.png_file, size)?;

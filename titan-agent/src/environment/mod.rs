@@ -130,7 +130,9 @@ fn fsync_tree(path: &Path) -> io::Result<()> {
     if path.is_symlink() {
         return Ok(());
     }
-    cache::dir_entries(path).try_for_each(|child| fsync_tree(&child))?;
+    for child in cache::dir_entries(path) {
+        fsync_tree(&child)?;
+    }
     Ok(rustix::fs::fsync(File::open(path)?)?)
 }
 

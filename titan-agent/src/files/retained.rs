@@ -284,10 +284,11 @@ pub(crate) fn move_files<'p>(
 /// Creates the ancestors of `rel_path` below `dest_root`, with the modes that they have below `source_root`.
 fn create_parents(source_root: &Path, dest_root: &Path, rel_path: &[u8]) -> io::Result<()> {
     fs::create_dir_all(dest_root)?;
-    parent_dirs(rel_path).map(as_path).try_for_each(|parent| {
+    for parent in parent_dirs(rel_path).map(as_path) {
         let mode = source_root.join(parent).metadata()?.permissions().mode();
-        DirBuilder::new().recursive(true).mode(mode | 0o700).create(dest_root.join(parent))
-    })
+        DirBuilder::new().recursive(true).mode(mode | 0o700).create(dest_root.join(parent))?;
+    }
+    Ok(())
 }
 
 fn move_file(source_root: &Path, dest: &Path, rel_path: &[u8]) -> io::Result<()> {

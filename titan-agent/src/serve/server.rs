@@ -316,7 +316,12 @@ impl AgentServer {
                 self.send(&ToManager::WorkersStopped);
                 Ok(())
             }
-            ServerEvent::Fetcher(events) => events.into_iter().try_for_each(|event| self.on_fetch_event(event)),
+            ServerEvent::Fetcher(events) => {
+                for event in events {
+                    self.on_fetch_event(event)?;
+                }
+                Ok(())
+            }
         }
     }
 

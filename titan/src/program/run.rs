@@ -92,7 +92,9 @@ impl Run {
     /// # Errors
     /// Fails if the iterator would return an error. Failed tasks are not an error; check [`BatchStatus::state`].
     pub fn wait(mut self) -> Result<BatchStatus, BatchError> {
-        self.try_for_each(|task| task.map(drop))?;
+        for task in &mut self {
+            task?;
+        }
         self.batch.status()
     }
 }

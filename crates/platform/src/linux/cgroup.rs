@@ -83,7 +83,10 @@ impl DelegatedCgroup {
         if !members.iter().all(belongs_to_agent) {
             return Err(io::ErrorKind::ResourceBusy.into());
         }
-        members.into_iter().try_for_each(|pid| move_process(leaf, pid))
+        for pid in members {
+            move_process(leaf, pid)?;
+        }
+        Ok(())
     }
 
     /// Creates the cgroup for one attempt (execution) of a task, with a memory limit of `memory_bytes`.
@@ -171,7 +174,9 @@ pub fn clean_up(agent_id: &str) {
 /// to `delegated_dir`, and removes `leaf`.
 fn remove_leaf(delegated_dir: &Path, leaf: &Path) -> io::Result<()> {
     let _ = fs::write(delegated_dir.join("cgroup.subtree_control"), "-memory");
-    tree::read_pids(&leaf.join("cgroup.procs")).into_iter().try_for_each(|pid| move_process(delegated_dir, pid))?;
+    for pid in tree::read_pids(&leaf.join("cgroup.procs")) {
+        move_process(delegated_dir, pid)?;
+    }
     fs::remove_dir(leaf)
 }
 

@@ -290,8 +290,9 @@ impl Committer {
             }
             CommitDecision::MoveToDestination { replaced_file, needs_multiple_writers_warning, stale_db_journals } => {
                 let files_to_back_up = || stale_db_journals.iter().chain(&replaced_file);
-                files_to_back_up()
-                    .try_for_each(|old_file| self.backups.save_before_replacement(&self.project, old_file))?;
+                for old_file in files_to_back_up() {
+                    self.backups.save_before_replacement(&self.project, old_file)?;
+                }
                 self.inherit_mode_of_replaced_file(resolver, file)?;
                 if !self.replace_and_remove_db_journals(file, observation, &stale_db_journals)? {
                     for old_file in files_to_back_up() {

@@ -142,10 +142,13 @@ impl OutputCheck {
                     .ok_or(OutputCheckError::OversizedFile)?;
                 Ok(())
             }
-            CaptureChannel::Entry => self.entry_decoder.push(payload)?.iter().try_for_each(|entry| {
-                self.check_entry(entry)?;
-                self.count_toward_limits(entry)
-            }),
+            CaptureChannel::Entry => {
+                for entry in self.entry_decoder.push(payload)?.iter() {
+                    self.check_entry(entry)?;
+                    self.count_toward_limits(entry)?;
+                }
+                Ok(())
+            }
         }
     }
 

@@ -41,7 +41,10 @@ impl InputChanges {
     /// Marks the stored copies of the edited outputs as outdated, so that successors receive the user's edits instead.
     pub fn accept_edited_outputs(&self, batch_dir: &Path) -> io::Result<()> {
         let version_store = VersionStore::new(batch_dir);
-        self.edited_outputs.iter().try_for_each(|(task, path)| version_store.mark_outdated(*task, path))
+        for (task, path) in self.edited_outputs.iter() {
+            version_store.mark_outdated(*task, path)?;
+        }
+        Ok(())
     }
 
     /// Records the outputs that successors may receive, and that the user has edited after they were committed.

@@ -36,7 +36,9 @@ pub(super) struct HostListItem {
 /// Parses and concatenates the lists, expanding ranges.
 pub(super) fn parse(lists: &[String]) -> Result<Vec<HostListItem>, HostError> {
     let mut items = Vec::new();
-    lists.iter().try_for_each(|list| parse_into(list, &mut items))?;
+    for list in lists.iter() {
+        parse_into(list, &mut items)?;
+    }
     Ok(items)
 }
 

@@ -341,9 +341,12 @@ impl fmt::Display for SimScenario {
         if let Some(source) = self.row_source {
             writeln!(formatter, "  rows from {source:?}")?;
         }
-        self.manager_changes.iter().try_for_each(|change| writeln!(formatter, "  {change:?}"))?;
-        self.schedule
-            .iter()
-            .try_for_each(|(offset, step)| writeln!(formatter, "  {:6.3} {step:?}", offset.as_secs_f64()))
+        for change in self.manager_changes.iter() {
+            writeln!(formatter, "  {change:?}")?;
+        }
+        for (offset, step) in self.schedule.iter() {
+            writeln!(formatter, "  {:6.3} {step:?}", offset.as_secs_f64())?;
+        }
+        Ok(())
     }
 }

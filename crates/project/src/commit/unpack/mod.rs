@@ -137,11 +137,9 @@ impl<'a> ResultUnpacker<'a> {
                     file.write_all(payload).map_err(|error| error_with_path(&last_entry.local_path, &error))?;
                 }
                 (CaptureChannel::Entry, ..) => {
-                    decoder
-                        .push(payload)
-                        .map_err(io::Error::other)?
-                        .iter()
-                        .try_for_each(|sent_entry| self.process_sent_entry(sent_entry))?;
+                    for sent_entry in decoder.push(payload).map_err(io::Error::other)?.iter() {
+                        self.process_sent_entry(sent_entry)?;
+                    }
                 }
                 _ => {}
             }

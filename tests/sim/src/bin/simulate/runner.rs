@@ -34,8 +34,13 @@ pub(crate) fn run(seeds: Range<u64>, max_violations: usize) -> ExitCode {
         let (sender, outcomes) = mpsc::sync_channel(0);
         for _ in 0..thread::available_parallelism().map_or(1, NonZero::get) {
             let sender = sender.clone();
-            scope
-                .spawn(move || std::iter::from_fn(next_seed).try_for_each(|seed| sender.send((seed, run_child(seed)))));
+            scope.spawn(move || {
+                while let Some(seed) = next_seed() {
+                    if sender.send((seed, run_child(seed))).is_err() {
+                        break;
+                    }
+                }
+            });
         }
         drop(sender);
         for (seed, outcome) in outcomes {
