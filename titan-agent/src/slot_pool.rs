@@ -125,7 +125,9 @@ impl SlotPool {
     pub(crate) fn withdraw(&self, attempt: AttemptId) -> bool {
         let mut state = lock(&self.shared.state);
         let index = state.queue.iter().position(|(queued_attempt, _)| *queued_attempt == attempt);
-        index.is_some_and(|index| state.queue.remove(index).is_some())
+        let Some(index) = index else { return false };
+        state.queue.remove(index);
+        true
     }
 
     /// Tries to spawn a thread if there is more queued work than idle threads. The event loop calls this periodically.

@@ -177,7 +177,8 @@ impl Session {
     pub fn should_compress(&mut self, now: Timestamp) -> bool {
         let (_, write_bytes) = self.last_write;
         let link_bytes_per_s = self.pacer.bytes_per_s();
-        self.compression.as_mut().is_some_and(|policy| policy.should_attempt(now, write_bytes, link_bytes_per_s))
+        let Some(policy) = &mut self.compression else { return false };
+        policy.should_attempt(now, write_bytes, link_bytes_per_s)
     }
 
     /// Records the length of the last write after compression.

@@ -280,11 +280,8 @@ impl BlobStore {
             // A time in the future counts as recent, because a machine with a different clock may have set it.
             let is_recent = wall_clock().duration_since(last_used).map_or(true, |age| age < EVICTION_GRACE_PERIOD);
             let is_used_by_this_agent = self.verified_blobs.contains(&id);
-            if !is_in_use(id)
-                && !pinned.contains(id)
-                && (is_used_by_this_agent || !is_recent)
-                && fs::remove_file(blob_path(&self.dir, id)).is_ok()
-            {
+            let may_evict = !is_in_use(id) && !pinned.contains(id) && (is_used_by_this_agent || !is_recent);
+            if may_evict && fs::remove_file(blob_path(&self.dir, id)).is_ok() {
                 self.verified_blobs.remove(&id);
                 total_bytes -= size_bytes;
             }

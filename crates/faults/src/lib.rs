@@ -79,10 +79,11 @@ pub fn inject_before_task(current_index: u32, is_cancelled: &dyn Fn() -> bool) -
             FaultSpec::Block { task_indexes, release_file } if task_indexes.contains(&current_index) => {
                 wait_until(is_cancelled, || release_file.exists())?;
             }
-            FaultSpec::BlockAfter { unblocked_count, started_count, release_file }
-                if started_count.fetch_add(1, Ordering::Relaxed) >= *unblocked_count =>
-            {
-                wait_until(is_cancelled, || release_file.exists())?;
+            FaultSpec::BlockAfter { unblocked_count, started_count, release_file } => {
+                let earlier_count = started_count.fetch_add(1, Ordering::Relaxed);
+                if earlier_count >= *unblocked_count {
+                    wait_until(is_cancelled, || release_file.exists())?;
+                }
             }
             FaultSpec::Slow { delay } => sleep(is_cancelled, *delay)?,
             FaultSpec::Panic { task_index } if *task_index == current_index => {

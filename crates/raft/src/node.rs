@@ -204,11 +204,12 @@ impl RaftNode {
         self.raw_node.tick();
         // If the commit index has advanced, announce it with a heartbeat, unless this tick has just sent one.
         let committed = self.raw_node.raft.raft_log.committed;
-        if let Some(leader_state) = &mut self.leader_state
-            && std::mem::replace(&mut leader_state.announced_commit_index, committed) < committed
-            && self.raw_node.raft.heartbeat_elapsed() > 0
-        {
-            self.raw_node.ping();
+        if let Some(leader_state) = &mut self.leader_state {
+            let has_advanced = leader_state.announced_commit_index < committed;
+            leader_state.announced_commit_index = committed;
+            if has_advanced && self.raw_node.raft.heartbeat_elapsed() > 0 {
+                self.raw_node.ping();
+            }
         }
     }
 
@@ -290,7 +291,8 @@ impl RaftNode {
             let Some(peer) = self.context.peer(message.to as ReplicaId) else { continue };
             let Some(message) = RaftMessage::from_raft(message, now_ns) else { continue };
             let lane = message.lane();
-            if !peer.link(lane).outbox.update(|outbox| outbox.push(message)) && lane == Lane::Bulk {
+            let is_queued = peer.link(lane).outbox.update(|outbox| outbox.push(message));
+            if !is_queued && lane == Lane::Bulk {
                 unreachable_peers.push(peer.id.into());
             }
         }

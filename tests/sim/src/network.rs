@@ -81,7 +81,8 @@ impl SimPipe {
     }
 
     fn close_for_writing(&mut self) {
-        if !std::mem::replace(&mut self.is_write_closed, true) && self.status == PipeStatus::Open {
+        let was_closed = std::mem::replace(&mut self.is_write_closed, true);
+        if !was_closed && self.status == PipeStatus::Open {
             self.push(Bytes::new());
         }
     }

@@ -352,9 +352,17 @@ impl BlobFetcher {
 
     fn on_downloaded(&mut self, blob: BlobId, single_use_file: Option<TempBlobFile>) {
         self.single_use_files.extend(single_use_file.map(|file| (blob, Arc::new(file))));
-        let completed_sets: Vec<_> =
-            self.missing_blobs.extract_if(.., |_, missing| missing.remove(&blob) && missing.is_empty()).collect();
-        for (set_id, _) in completed_sets {
+        let mut completed_sets = Vec::new();
+        for (set_id, missing) in &mut self.missing_blobs {
+            let was_missing = missing.remove(&blob);
+            if was_missing && missing.is_empty() {
+                completed_sets.push(*set_id);
+            }
+        }
+        for set_id in &completed_sets {
+            self.missing_blobs.remove(set_id);
+        }
+        for set_id in completed_sets {
             // A store is replaced after an error, for example because the user has deleted it with the set's other blobs.
             let store_count = self.downloader.store_dirs().len();
             let result = match self.file_sets.get_mut(&set_id) {

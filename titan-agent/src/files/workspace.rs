@@ -174,7 +174,11 @@ impl TaskWorkspace {
     fn create_writable_dir(&self, dir: &[u8], touched_dirs: &mut BTreeSet<usize>) -> io::Result<()> {
         for index in parent_dirs(dir).chain([dir]).filter_map(|rel_path| self.shared_index(rel_path)) {
             let entry = &self.shared_inputs[index];
-            if entry.kind == FileEntryKind::Directory && touched_dirs.insert(index) && entry.mode & 0o700 != 0o700 {
+            if entry.kind != FileEntryKind::Directory {
+                continue;
+            }
+            let is_first_touch = touched_dirs.insert(index);
+            if is_first_touch && entry.mode & 0o700 != 0o700 {
                 materialize::create_dirs(&self.path, &entry.path)?;
                 fs::set_permissions(self.path.join(as_path(&entry.path)), Permissions::from_mode(0o700))?;
             }

@@ -117,7 +117,14 @@ impl GpuAllocator {
                 let snapshot = allocator.snapshot();
                 let status = allocator.status(&snapshot, &|name| std::env::var(name).ok());
                 let can_change = snapshot.inventory.has_vendor_tool || status.total > 0;
-                if (last_status.replace(status.clone()).as_ref() != Some(&status) && !report(status)) || !can_change {
+                if last_status.as_ref() != Some(&status) {
+                    last_status = Some(status.clone());
+                    let is_delivered = report(status);
+                    if !is_delivered {
+                        return;
+                    }
+                }
+                if !can_change {
                     return;
                 }
                 thread::sleep(MONITOR_INTERVAL);

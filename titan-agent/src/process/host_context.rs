@@ -117,7 +117,8 @@ impl HostContext {
     pub(super) fn warn(&self, reporter: &AttemptReporter, mut message: String) {
         message.truncate(message.floor_char_boundary(MAX_REASON_CHARS));
         let mut sent_warnings = lock(&self.sent_warnings);
-        if sent_warnings.len() < MAX_WARNINGS && sent_warnings.insert(message.clone()) {
+        if sent_warnings.len() < MAX_WARNINGS && !sent_warnings.contains(&message) {
+            sent_warnings.insert(message.clone());
             drop(sent_warnings);
             reporter.report(AttemptEvent::Notice(ToManager::Warning { text: message }), false);
         }

@@ -133,7 +133,10 @@ pub(super) fn send(
                     archive::pack_annotation(&link.clone().into_removal(), &mut write_record)?;
                 }
                 // Send each restricted parent once, before the first output in it.
-                for parent in parent_dirs(relative_path).filter(|parent| restricted_parents.remove(parent)) {
+                for parent in parent_dirs(relative_path) {
+                    if !restricted_parents.remove(parent) {
+                        continue;
+                    }
                     archive::pack_entry(
                         &workspace.path,
                         parent,

@@ -299,7 +299,8 @@ impl ResultStreams {
             let has_completed =
                 matches!(finished.outcome_message, ToManager::Finished { outcome: AttemptOutcome::Completed(_), .. });
             let has_other_files = finished.notices.iter().any(|notice| matches!(notice, ToManager::FilesRetained(_)));
-            if self.replayed.remove(&attempt) && has_completed && !has_other_files {
+            let was_replayed = self.replayed.remove(&attempt);
+            if was_replayed && has_completed && !has_other_files {
                 titan_fs::cache::force_remove(&file.retained_dir(&finished));
             }
         }

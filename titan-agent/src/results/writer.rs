@@ -166,9 +166,8 @@ impl<'a> ResultFileWriter<'a> {
 
     /// Ends an attempt's checkpoint. `length_and_crc` is `None` if the checkpoint is incomplete.
     pub fn write_checkpoint_end(&mut self, attempt: AttemptId, length_and_crc: Option<(u64, u32)>) {
-        if self.try_write_record(&RecordHeader::CheckpointEnd { attempt, length_and_crc }, &[])
-            && length_and_crc.is_some()
-        {
+        let is_written = self.try_write_record(&RecordHeader::CheckpointEnd { attempt, length_and_crc }, &[]);
+        if is_written && length_and_crc.is_some() {
             self.checkpointed.insert(attempt);
         }
     }

@@ -146,7 +146,8 @@ impl LineReader {
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
                 buffer => buffer?,
             };
-            if std::mem::take(&mut self.is_after_cr) && buffer.first() == Some(&b'\n') {
+            let was_after_cr = std::mem::take(&mut self.is_after_cr);
+            if was_after_cr && buffer.first() == Some(&b'\n') {
                 self.reader.consume(1);
                 continue;
             }

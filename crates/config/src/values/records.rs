@@ -118,7 +118,7 @@ impl<R: SkipRead> RecordScanner<R> {
     }
 
     /// Returns `true` if the next line is a directive such as `sep=;`.
-    pub(super) fn is_at_separator_directive(&mut self) -> io::Result<bool> {
+    pub(super) fn peek_separator_directive(&mut self) -> io::Result<bool> {
         let bom = if self.starts_with(UTF8_BOM)? { UTF8_BOM } else { &[] };
         let prefix = [bom, SEPARATOR_DIRECTIVE_PREFIX].concat();
         Ok(self.starts_with(&prefix)? && matches!(self.peek(prefix.len() + 2)?[prefix.len()..], [_, b'\r' | b'\n']))

@@ -232,7 +232,7 @@ impl<R: SkipRead> InputChunks<R> {
             HeaderRule::Lines(line_count) => self.skip_lines(*line_count)?,
             HeaderRule::SkippedLine => return self.skip_lines(1).map(|()| 0),
             HeaderRule::ColumnNames | HeaderRule::CheckedColumnNames => {
-                let has_directive = self.scanner.is_at_separator_directive()?;
+                let has_directive = self.scanner.peek_separator_directive()?;
                 self.skip_lines(1 + u64::from(has_directive))?;
             }
             HeaderRule::Matching(pattern) => {

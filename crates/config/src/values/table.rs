@@ -238,11 +238,9 @@ impl TableReader {
             // A single cell that contains a semicolon suggests that the table is semicolon-separated.
             let is_csv_with_other_separator =
                 matches!(self.splitter.column_format.quote_mode, QuoteMode::Strict(separator) if separator != b';');
-            if is_csv_with_other_separator
-                && cells.len() == 1
-                && line.contains(&b';')
-                && !std::mem::replace(&mut self.has_warned, true)
-            {
+            let may_use_semicolons = is_csv_with_other_separator && cells.len() == 1 && line.contains(&b';');
+            if may_use_semicolons && !self.has_warned {
+                self.has_warned = true;
                 self.line_reader.warn_at(line_number, &format!("the row has only one field{SEMICOLON_HINT}"));
             }
             return Ok(Some(cells));
@@ -256,7 +254,10 @@ impl TableReader {
             return Err(to_error(error));
         }
         let warning = header.fit_row(&mut cells).map_err(to_error)?;
-        if let Some(warning) = warning.filter(|_| !std::mem::replace(&mut self.has_warned, true)) {
+        if let Some(warning) = warning
+            && !self.has_warned
+        {
+            self.has_warned = true;
             self.line_reader.warn_at(line_number, &warning);
         }
         Ok(Some(cells))

@@ -59,7 +59,8 @@ impl BannerWatcher {
 
 fn show_once(host: &str, banner: &str) {
     let mut shown_banners = lock(&SHOWN_BANNERS);
-    if shown_banners.len() < MAX_BANNERS && shown_banners.insert(banner.to_owned()) {
+    if shown_banners.len() < MAX_BANNERS && !shown_banners.contains(banner) {
+        shown_banners.insert(banner.to_owned());
         let message = format!("the login to {} is still waiting; the host says:{banner}", printable(host));
         match LISTENER.get() {
             Some(listener) => listener(message),

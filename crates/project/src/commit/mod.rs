@@ -420,7 +420,14 @@ impl Committer {
     pub fn publish_notes(&self, task: TaskId, notes: Vec<(Vec<u8>, OutputNoteKind)>) -> Vec<JournalEntry> {
         let mut versions = self.versions.lock();
         let notes = notes.into_iter().map(|(path, kind)| OutputNote { task, path, kind });
-        notes.filter(|note| versions.add_note(note)).map(JournalEntry::Output).collect()
+        let mut entries = Vec::new();
+        for note in notes {
+            let is_new = versions.add_note(&note);
+            if is_new {
+                entries.push(JournalEntry::Output(note));
+            }
+        }
+        entries
     }
 
     /// Publishes a commit and writes it to the journal.

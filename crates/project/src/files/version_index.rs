@@ -259,11 +259,11 @@ impl VersionIndex {
     /// author.
     pub fn withdraw(&mut self, task: TaskId) {
         for path in self.paths_by_task.remove(&task).unwrap_or_default() {
-            if let Some(version) = self.versions_by_path.remove(&(PathKey::clone(&path), task))
-                && let (Some(blob), committed_path) =
-                    (version.content.blob(), PathKey::from(version.committed_path(&path)))
-                && self.content_history.remove(&(PathKey::clone(&committed_path), blob, Some(task)))
-            {
+            let Some(version) = self.versions_by_path.remove(&(PathKey::clone(&path), task)) else { continue };
+            let Some(blob) = version.content.blob() else { continue };
+            let committed_path = PathKey::from(version.committed_path(&path));
+            let was_author = self.content_history.remove(&(PathKey::clone(&committed_path), blob, Some(task)));
+            if was_author {
                 self.content_history.insert((committed_path, blob, None));
             }
             self.attributes_by_task.remove(&(task, PathKey::clone(&path)));
@@ -496,10 +496,12 @@ impl VersionIndex {
             .filter(|(_, version)| version.content.blob().is_some() && version.is_in_project());
         let paths_by_job: BTreeSet<(JobId, &[u8])> =
             project_versions.map(|((path, task), version)| (task.job, version.committed_path(path))).collect();
-        paths_by_job
-            .into_iter()
-            .filter(|(_, path)| seen.insert(*path))
-            .map(|(_, path)| path_from_bytes(path).to_owned())
-            .collect()
+        let mut paths = Vec::new();
+        for (_, path) in paths_by_job {
+            if seen.insert(path) {
+                paths.push(path_from_bytes(path).to_owned());
+            }
+        }
+        paths
     }
 }

@@ -126,9 +126,10 @@ impl InputView {
             .flat_map(|tasks| version_index.versions_of_set(&tasks));
         let mut seen = BTreeSet::new();
         let job_versions = job_versions.filter(|(_, version)| task_files.is_synced || !version.is_in_cache_directory());
-        for (path, &OutputVersion { prefix_len, .. }) in
-            job_versions.filter(|(path, version)| seen.insert((*path, version.prefix_len)))
-        {
+        for (path, &OutputVersion { prefix_len, .. }) in job_versions {
+            if !seen.insert((path, prefix_len)) {
+                continue;
+            }
             for (rank, version) in self.reconcile_newest_versions(version_index, task, path).into_iter().enumerate() {
                 let committed_path = version.committed_path(path);
                 // Stripping `prefix_len` bytes turns a local path into a task path: `/data/x/y` becomes `x/y` if the

@@ -189,7 +189,8 @@ impl JobBuilder {
             None => {}
         }
 
-        if !job.has_scripts() && job.interpreter.take().is_some() {
+        if !job.has_scripts() && job.interpreter.is_some() {
+            job.interpreter = None;
             reject(JobOption::Interpreter, JobErrorKind::NoScript);
         }
 

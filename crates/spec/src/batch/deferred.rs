@@ -228,11 +228,12 @@ impl ArrayDefinition {
     /// Checks the names and the lengths of the axes, as far as they are known.
     pub(crate) fn check(&self, variables: &[String]) -> Result<(), RowsError> {
         let mut seen = BTreeSet::new();
-        if let Some(name) =
-            self.names().find(|name| !name.is_empty() && (!seen.insert(*name) || variables.contains(name)))
-        {
-            let other = if variables.contains(name) { "a variable" } else { "another column or axis" };
-            return Err(RowsError::NameClash { name: name.clone(), other, headers: self.describe_headers() });
+        for name in self.names().filter(|name| !name.is_empty()) {
+            let is_repeated = !seen.insert(name);
+            if is_repeated || variables.contains(name) {
+                let other = if variables.contains(name) { "a variable" } else { "another column or axis" };
+                return Err(RowsError::NameClash { name: name.clone(), other, headers: self.describe_headers() });
+            }
         }
         let lengths: Vec<_> =
             self.axes.iter().filter_map(|axis| Some((axis.names.first()?, axis.values()?.count()))).collect();

@@ -65,13 +65,11 @@ impl DependencyGraph {
             self.remaining_edge_visits.set(remaining);
             // A job that precedes `target` in topological order cannot depend on it.
             let may_reach_target = |upstream: &usize| self.positions[*upstream] >= self.positions[target];
-            stack.extend(
-                self.dependencies[current_job]
-                    .iter()
-                    .copied()
-                    .filter(may_reach_target)
-                    .filter(|upstream| seen.insert(*upstream)),
-            );
+            for upstream in self.dependencies[current_job].iter().copied().filter(may_reach_target) {
+                if seen.insert(upstream) {
+                    stack.push(upstream);
+                }
+            }
         }
         false
     }

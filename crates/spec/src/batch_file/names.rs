@@ -88,18 +88,23 @@ fn index_by_name(
             errors.add(span.clone(), message, "use letters, digits, '_' and '-', starting with a letter");
         }
         let env_name = name.to_ascii_uppercase().replace('-', "_");
-        if index < service_count
-            && let (other_name, other_span) =
-                services_by_env_name.entry(env_name).or_insert_with(|| (name.clone(), span.clone()))
-            && *other_name != name
-        {
-            let message = format!(
-                "services '{}' and '{}' would use the same environment variable names",
-                shorten(other_name),
-                shorten(&name)
-            );
-            let related = Some((other_span.clone(), "the other service is defined"));
-            errors.push(SpannedError { span: span.clone(), message, hint: "choose another name".to_owned(), related });
+        if index < service_count {
+            let (other_name, other_span) =
+                services_by_env_name.entry(env_name).or_insert_with(|| (name.clone(), span.clone()));
+            if *other_name != name {
+                let message = format!(
+                    "services '{}' and '{}' would use the same environment variable names",
+                    shorten(other_name),
+                    shorten(&name)
+                );
+                let related = Some((other_span.clone(), "the other service is defined"));
+                errors.push(SpannedError {
+                    span: span.clone(),
+                    message,
+                    hint: "choose another name".to_owned(),
+                    related,
+                });
+            }
         }
         match definitions.entry(name) {
             btree_map::Entry::Vacant(vacant) => {

@@ -146,7 +146,11 @@ fn with_dependencies(entries: &[JobEntry], mut jobs: BTreeSet<usize>) -> BTreeSe
     let mut unvisited = Vec::from_iter(jobs.iter().copied());
     while let Some(job) = unvisited.pop() {
         let dependencies = entries[job].job.dependencies.iter().map(|dependency| dependency.job.0 as usize);
-        unvisited.extend(dependencies.filter(|upstream| jobs.insert(*upstream)));
+        for upstream in dependencies {
+            if jobs.insert(upstream) {
+                unvisited.push(upstream);
+            }
+        }
     }
     jobs
 }

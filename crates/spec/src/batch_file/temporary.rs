@@ -49,7 +49,11 @@ pub(super) fn find_successors(job: usize, dependents: &[Vec<usize>]) -> BTreeSet
     let mut successors = BTreeSet::new();
     let mut unvisited = vec![job];
     while let Some(current) = unvisited.pop() {
-        unvisited.extend(dependents[current].iter().filter(|dependent| successors.insert(**dependent)));
+        for &dependent in &dependents[current] {
+            if successors.insert(dependent) {
+                unvisited.push(dependent);
+            }
+        }
     }
     successors
 }

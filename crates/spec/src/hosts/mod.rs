@@ -161,8 +161,10 @@ impl HostRequest {
         }
         kubernetes::check_templates(&hosts)?;
         let mut names = HashSet::new();
-        if let Some(duplicate) = hosts.iter().find(|host| !names.insert(&host.name)) {
-            return Err(HostError::DuplicateName { name: printable(&duplicate.name) });
+        for host in &hosts {
+            if !names.insert(&host.name) {
+                return Err(HostError::DuplicateName { name: printable(&host.name) });
+            }
         }
         // Like `srun`, run tasks in the current directory by default, because the nodes of a Slurm cluster share a file
         // system. This does not apply to a remote Slurm cluster that is reached through an SSH login node.

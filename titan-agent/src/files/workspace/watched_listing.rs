@@ -41,7 +41,8 @@ impl WatchedListing {
     pub(super) fn confirm(&mut self, can_map_files: impl FnOnce() -> bool) {
         self.read_events();
         let may_have_written = self.may_be_mapped;
-        if std::mem::take(&mut self.was_opened) || self.may_be_mapped {
+        let was_opened = std::mem::take(&mut self.was_opened);
+        if was_opened || self.may_be_mapped {
             // The check is of no use while the tasks keep changing files.
             self.may_be_mapped = self.entries.is_none() || can_map_files();
             // A file may have been closed during the check.

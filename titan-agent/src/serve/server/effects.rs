@@ -28,9 +28,11 @@ impl AgentServer {
                 self.check_capacity()?;
             }
             AgentEffect::PrepareJob { job, payload } => {
-                // `register_job` returns true if the job may have lowered the host's capacity.
-                if self.executors.as_mut().is_some_and(|executors| executors.register_job(job, payload)) {
-                    self.check_capacity()?;
+                if let Some(executors) = &mut self.executors {
+                    let may_have_lowered_capacity = executors.register_job(job, payload);
+                    if may_have_lowered_capacity {
+                        self.check_capacity()?;
+                    }
                 }
             }
             AgentEffect::CacheOutputs { job } => {

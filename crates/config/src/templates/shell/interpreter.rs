@@ -53,8 +53,12 @@ impl Interpreter {
         let mut args = self.options.iter().skip_while(|option| LONG_OPTIONS.contains(&option.as_str()));
         while let Some(arg) = args.next() {
             let Some(letters) = arg.strip_prefix(['-', '+']).filter(|letters| is_word(letters)) else { return false };
-            if !letters.matches(['o', 'O']).all(|_| args.next().is_some_and(|name| is_word(name))) {
-                return false;
+            // Each `-o` or `-O` takes the next argument as the name of an option.
+            for _ in letters.matches(['o', 'O']) {
+                let name = args.next();
+                if !name.is_some_and(|name| is_word(name)) {
+                    return false;
+                }
             }
         }
         true

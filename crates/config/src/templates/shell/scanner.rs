@@ -147,8 +147,8 @@ impl<'a> ShellScanner<'a> {
         let may_be_in_subscript = |byte: &&u8| !b"]\n;".contains(byte);
         let mut bytes_from_bracket =
             self.script[..self.offset].iter().rev().take_while(may_be_in_subscript).skip_while(|byte| **byte != b'[');
-        bytes_from_bracket.next().is_some()
-            && bytes_from_bracket.next().is_some_and(|byte| byte.is_ascii_alphanumeric() || *byte == b'_')
+        let byte_before_bracket = bytes_from_bracket.nth(1);
+        byte_before_bracket.is_some_and(|byte| byte.is_ascii_alphanumeric() || *byte == b'_')
     }
 
     /// Consumes the next token, without advancing past `end`.

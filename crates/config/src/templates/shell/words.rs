@@ -150,8 +150,11 @@ fn split(script: &[u8], separators: &[u8]) -> Vec<Vec<u8>> {
             }
             _ if byte.is_ascii_whitespace() || separators.contains(&byte) => {
                 let word = std::mem::take(&mut word);
-                if !word.is_empty() && !std::mem::take(&mut is_redirected) {
-                    words.push(word);
+                if !word.is_empty() {
+                    if !is_redirected {
+                        words.push(word);
+                    }
+                    is_redirected = false;
                 }
                 is_redirected = byte == b'>' || (is_redirected && byte != b'(');
             }
