@@ -398,10 +398,8 @@ pub fn is_safe_symlink(link_path: &[u8], target: &[u8]) -> bool {
         parent_steps += 1;
     }
     let is_relative = !target.is_empty() && target[0] != b'/' && !target.contains(&0);
-    is_relative
-        && target.len() <= MAX_PATH_BYTES
-        && parent_steps <= depth
-        && components.all(|component| component != b"..")
+    let stays_inside = parent_steps <= depth && components.all(|component| component != b"..");
+    is_relative && target.len() <= MAX_PATH_BYTES && stays_inside
 }
 
 #[cfg(test)]

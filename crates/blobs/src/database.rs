@@ -12,9 +12,10 @@ const WAL_INDEX_SUFFIX: &str = "-shm";
 /// Returns `true` if a file starts with the signature of SQLite or DuckDB.
 pub fn is_database(path: &Path) -> bool {
     let mut header = [0; 16];
-    path.is_file()
-        && File::open(path).and_then(|mut file| file.read_exact(&mut header)).is_ok()
-        && (header == *b"SQLite format 3\0" || header[8..12] == *b"DUCK")
+    let has_header = path.is_file() && File::open(path).and_then(|mut file| file.read_exact(&mut header)).is_ok();
+    let is_sqlite = header == *b"SQLite format 3\0";
+    let is_duckdb = header[8..12] == *b"DUCK";
+    has_header && (is_sqlite || is_duckdb)
 }
 
 /// Returns the suffixes of the *transaction logs*: the journals that, unless empty, hold part of a database's content.

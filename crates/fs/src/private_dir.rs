@@ -64,9 +64,9 @@ pub fn is_safe_parent(parent: &Path) -> bool {
     let uid = rustix::process::geteuid().as_raw();
     fs::metadata(parent).is_ok_and(|metadata| {
         let has_trusted_owner = metadata.uid() == 0 || metadata.uid() == uid;
-        metadata.is_dir()
-            && has_trusted_owner
-            && (metadata.mode() & GROUP_OR_OTHER_WRITE == 0 || metadata.mode() & STICKY != 0)
+        let is_writable_by_others = metadata.mode() & GROUP_OR_OTHER_WRITE != 0;
+        let is_sticky = metadata.mode() & STICKY != 0;
+        metadata.is_dir() && has_trusted_owner && (!is_writable_by_others || is_sticky)
     })
 }
 

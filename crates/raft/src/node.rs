@@ -221,7 +221,9 @@ impl RaftNode {
         let is_new_group = raft.raft_log.last_index() == 0 && [INVALID_ID, raft.id].contains(&raft.vote);
         // A candidate is waiting for its peers to sync their votes, and a new campaign would discard those votes.
         let has_leader_or_is_candidate = raft.leader_id != INVALID_ID || raft.state == StateRole::Candidate;
-        config.replicas[0] == config.id && (is_new_group || config.replicas.len() == 1) && !has_leader_or_is_candidate
+        let is_first_replica = config.replicas[0] == config.id;
+        let is_only_replica = config.replicas.len() == 1;
+        is_first_replica && (is_new_group || is_only_replica) && !has_leader_or_is_candidate
     }
 
     /// Updates `self.leader_state` to match the current role in raft-rs. Fails if this replica has just stopped being

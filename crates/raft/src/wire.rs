@@ -135,9 +135,11 @@ impl RaftMessage {
             MessageBody::Append { previous_entry, entries, .. } => {
                 // Terms start at 1, never decrease along the log, and never exceed the sender's term.
                 let terms = entries.iter().map(|entry| entry.term);
-                is_valid_id(previous_entry)
-                    && [previous_entry.term.max(1)].into_iter().chain(terms).chain([self.term]).is_sorted()
-                    && entries.iter().all(|entry| entry.header.len() + entry.body.len() <= MAX_RECORD_BYTES)
+                let are_terms_ordered =
+                    [previous_entry.term.max(1)].into_iter().chain(terms).chain([self.term]).is_sorted();
+                let do_entries_fit =
+                    entries.iter().all(|entry| entry.header.len() + entry.body.len() <= MAX_RECORD_BYTES);
+                is_valid_id(previous_entry) && are_terms_ordered && do_entries_fit
             }
             MessageBody::AppendResponse { conflict, .. } => conflict.as_ref().is_none_or(is_valid_id),
             MessageBody::VoteRequest { last_entry, last_committed, .. } => {

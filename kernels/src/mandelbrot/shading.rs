@@ -50,8 +50,8 @@ pub(super) fn shade(
             let dx = difference_to_lower(horizontal.neighbors(column).map(|column| index_of(column, row)));
             let dy = difference_to_lower(vertical.neighbors(row).map(|row| index_of(column, row)));
             // Multiplying by `samples_per_axis` converts the slope per sample to the slope per pixel.
-            let brightness = HALF_BRIGHTNESS_SLOPE
-                / (HALF_BRIGHTNESS_SLOPE + (dx * dx + dy * dy).sqrt() * f64::from(samples_per_axis));
+            let slope = (dx * dx + dy * dy).sqrt() * f64::from(samples_per_axis);
+            let brightness = HALF_BRIGHTNESS_SLOPE / (HALF_BRIGHTNESS_SLOPE + slope);
             let result_index = u64::from(row - rect.top) * u64::from(rect.width) + u64::from(column - rect.left);
             let color = &unshaded[padded_layout.rgb_offset(sample_index) as usize..][..RGB_BYTES as usize];
             // Inside the set, the smooth count is infinite, so `brightness` can be NaN. That needs no special case: the

@@ -70,8 +70,9 @@ pub(super) fn supersample(
         for (column, row) in pixels {
             let pixel_index = u64::from(first_row + row) * u64::from(rect.width) + u64::from(column);
             let sample_indices = (0..samples_per_axis * samples_per_axis).map(|i| {
-                u64::from(row * samples_per_axis + i / samples_per_axis) * u64::from(width)
-                    + u64::from(column * samples_per_axis + i % samples_per_axis)
+                let sample_row = row * samples_per_axis + i / samples_per_axis;
+                let sample_column = column * samples_per_axis + i % samples_per_axis;
+                u64::from(sample_row) * u64::from(width) + u64::from(sample_column)
             });
             let mut linear_sums = [0; RGB_BYTES as usize];
             let mut min_count_bytes = [u8::MAX; COUNT_BYTES as usize];

@@ -71,7 +71,9 @@ pub fn band_rows(Size { width, height }: Size) -> u32 {
 pub fn max_file_bytes(size: Size) -> u64 {
     // Each row starts with one byte for its filter type.
     let raw_bytes = (u64::from(size.width) * PIXEL_BYTES + 1) * u64::from(size.height);
-    raw_bytes + raw_bytes / 1000 + 1024 * (u64::from(size.height) / u64::from(band_rows(size)) + 1)
+    let max_band_count = u64::from(size.height) / u64::from(band_rows(size)) + 1;
+    // Incompressible data grows slightly, and each band adds its own framing.
+    raw_bytes + raw_bytes / 1000 + 1024 * max_band_count
 }
 
 /// A compressed band, with the scratch buffer used to filter it.
@@ -260,8 +262,9 @@ mod tests {
     /// Generates RGB data that mixes gradients and noise, in proportions that depend on `seed`.
     fn test_pixels(width: u32, height: u32, seed: u32) -> Vec<u8> {
         let byte_at = |i: u32| {
-            (i / width * (seed & 7) + (i % width) * (seed >> 3 & 7) + (i.wrapping_mul(i).wrapping_mul(seed >> 6) >> 20))
-                as u8
+            let gradient = i / width * (seed & 7) + (i % width) * (seed >> 3 & 7);
+            let noise = i.wrapping_mul(i).wrapping_mul(seed >> 6) >> 20;
+            (gradient + noise) as u8
         };
         (0..width * height * 3).map(byte_at).collect()
     }

@@ -62,8 +62,8 @@ async fn inject_on_machine(world: Arc<SimWorld>, fault: SimFault, machine: Machi
         world.oracle.allow_reprint();
     }
     // A laptop without slots that loses its network has lost all hosts at once.
-    let is_laptop_away = machine == MachineId::LOCAL
-        && (fault == SimFault::Sleep || (fault == SimFault::Isolate && world.scenario.slots[0] == 0));
+    let is_isolated_without_slots = fault == SimFault::Isolate && world.scenario.slots[0] == 0;
+    let is_laptop_away = machine == MachineId::LOCAL && (fault == SimFault::Sleep || is_isolated_without_slots);
     if !is_laptop_away && !matches!(fault, SimFault::KillManager | SimFault::KillAgent | SimFault::ResetConnections) {
         world.oracle.record_partition(duration);
     }

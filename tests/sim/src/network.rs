@@ -302,7 +302,8 @@ impl AsyncWrite for SimWriteHalf {
             pipe.set_status(PipeStatus::Reset);
             pipe.reverse.upgrade().inspect(|reverse| lock(reverse).set_status(PipeStatus::Reset));
         }
-        if pipe.status == PipeStatus::Reset || pipe.is_write_closed || (pipe.is_read_closed && !pipe.is_blocked) {
+        let is_reader_known_closed = pipe.is_read_closed && !pipe.is_blocked;
+        if pipe.status == PipeStatus::Reset || pipe.is_write_closed || is_reader_known_closed {
             return Poll::Ready(Err(io::ErrorKind::BrokenPipe.into()));
         }
         if pipe.buffered_bytes == BUFFER_BYTES {

@@ -154,14 +154,19 @@ impl Agent {
     /// thread for each command.
     fn can_dispatch_early(&self, queued: &QueuedAttempt) -> bool {
         let usable_slots = self.capacity as usize;
-        queued.payload.command().is_some()
-            && self.slot_limit.is_none()
+        let max_waiting = usable_slots * MAX_WAITING_PER_SLOT;
+        let is_plain_command = queued.payload.command().is_some()
             && queued.attempt_count <= 1
-            && !self.gpu_jobs.contains(&queued.task.job)
-            && self.average_command_time < FAST_COMMAND_THRESHOLD
-            && self.awaiting_slot.len() < usable_slots * MAX_WAITING_PER_SLOT
+            && !self.gpu_jobs.contains(&queued.task.job);
+        let are_commands_fast = self.average_command_time < FAST_COMMAND_THRESHOLD;
+        let has_room_to_wait = self.awaiting_slot.len() < max_waiting;
+        let is_queue_long = self.queue.len() >= max_waiting;
+        is_plain_command
+            && self.slot_limit.is_none()
+            && are_commands_fast
+            && has_room_to_wait
+            && is_queue_long
             && self.all_running_are(AttemptKind::Command)
-            && self.queue.len() >= usable_slots * MAX_WAITING_PER_SLOT
     }
 
     /// Returns how many fast kernel tasks may be in flight at once, or 0 if no burst should start now.

@@ -59,9 +59,10 @@ pub(crate) fn changes_since(marker_path: &Path, task_dir: &Path) -> Vec<FileChan
     let unsent_paths = WorkerRecord::read(marker_path).map(|record| record.unsent_paths).unwrap_or_default();
     let is_modified = |rel_path: &[u8], metadata: &Metadata| {
         let MetadataStamp { mtime, ctime, .. } = stamp_of(metadata);
-        start_time.is_none_or(|start_time| ctime > start_time || mtime >= start_time)
-            || (metadata.is_file()
-                && hashes.get(rel_path).is_some_and(|expected| hash_path(task_dir, rel_path).ok() != Some(*expected)))
+        let has_new_timestamps = start_time.is_none_or(|start_time| ctime > start_time || mtime >= start_time);
+        let has_new_hash =
+            || hashes.get(rel_path).is_some_and(|expected| hash_path(task_dir, rel_path).ok() != Some(*expected));
+        has_new_timestamps || (metadata.is_file() && has_new_hash())
     };
     let mut changes = ChangeCollector::new(task_dir, []);
     walk(task_dir, |rel_path, metadata| {

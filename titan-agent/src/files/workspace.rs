@@ -358,7 +358,8 @@ impl TaskWorkspace {
             // Hash the copy if its timestamps may miss a write. Also hash it if the timestamps of the user's original
             // file may miss one, because the manager then needs the hash to detect edits to the original.
             if let FileEntryKind::File { content, .. } = &mut entry.kind
-                && matches!(content, ContentSource::LocalFile(original) if stamp.ctime >= start_time || timestamps::can_miss_writes(as_path(original)))
+                && let ContentSource::LocalFile(original) = content
+                && (stamp.ctime >= start_time || timestamps::can_miss_writes(as_path(original)))
             {
                 *content = ContentSource::Blob(hash_path(&self.path, &entry.path)?);
             }

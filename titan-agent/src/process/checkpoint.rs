@@ -162,8 +162,9 @@ impl CheckpointSaver {
             if !is_unmodified {
                 unmodified_since = (current.clone(), Instant::now());
             }
-            let is_consistent = unmodified_since.1.elapsed() >= full_quiet_period
-                || ((is_unmodified || quiet_period < MIN_QUIET_PERIOD) && !self.is_being_written(&current));
+            let has_been_quiet = unmodified_since.1.elapsed() >= full_quiet_period;
+            let may_be_complete = is_unmodified || quiet_period < MIN_QUIET_PERIOD;
+            let is_consistent = has_been_quiet || (may_be_complete && !self.is_being_written(&current));
             if is_consistent && self.save(current, || stop_rx.try_recv() != Err(TryRecvError::Empty)) {
                 return;
             }

@@ -123,10 +123,9 @@ pub(super) fn send(
             let is_new_or_modified = change.is_some() || is_from_cache;
             // From a copy of the project, send only new or modified files. Skip disposable files, unless a declared
             // output names a disposable path.
-            if !runs_in_project_copy
-                || is_from_cache
-                || change.is_some_and(|change| declares_disposable_output || change.role != ChangeRole::Disposable)
-            {
+            let is_wanted_change =
+                change.is_some_and(|change| declares_disposable_output || change.role != ChangeRole::Disposable);
+            if !runs_in_project_copy || is_from_cache || is_wanted_change {
                 let content = if is_new_or_modified { ContentSource::Inline } else { ContentSource::InlineUnchanged };
                 // An unchanged symlink is encoded as a removal followed by the same symlink.
                 if !is_new_or_modified && let Some(link) = workspace.symlink_input(relative_path) {

@@ -221,7 +221,8 @@ impl TaskDirectory {
         }
         // The start marker is a file with which crash cleanup distinguishes the task's changes from its inputs.
         let _ = fs::remove_file(scratch::start_marker_path(&self.scratch_dir, &task_dir_path));
-        if self.is_pooled && is_renamed && self.shared_inputs.is_some() && self.workspace.reset(&changes) {
+        let is_reusable = self.is_pooled && is_renamed && self.shared_inputs.is_some();
+        if is_reusable && self.workspace.reset(&changes) {
             let permit = self.permit.unwrap_or_else(|| host.workspace_pool.acquire_without_waiting());
             permit.release_workspace(self.project, self.workspace);
         } else {

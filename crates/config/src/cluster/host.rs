@@ -243,10 +243,8 @@ fn add_user_and_port_hints(section: &mut SectionReader<'_, '_>) {
 }
 
 fn read_advertise(section: &mut SectionReader<'_, '_>) -> Option<String> {
-    if section.has_key("advertise")
-        && (section.has_key("slurm") || section.has_key("kubernetes"))
-        && !section.has_key("ssh")
-    {
+    let is_pool = section.has_key("slurm") || section.has_key("kubernetes");
+    if section.has_key("advertise") && is_pool && !section.has_key("ssh") {
         let span = section.key_span("advertise");
         let kind = if section.has_key("slurm") { "Slurm" } else { "Kubernetes" };
         section.errors().add(span, format!("'advertise' does not apply to {kind} hosts"), "remove this key");

@@ -84,8 +84,11 @@ pub fn human_size(size_bytes: u64) -> String {
     let mut exponent = 1;
     // Computes the size in tenths of the unit 1024^exponent, rounded to the nearest integer. The largest unit is 2^60
     // bytes, so the shifts cannot overflow.
-    let size_in_tenths =
-        |exponent: usize| (u128::from(size_bytes) * 10 + (1 << (10 * exponent - 1))) >> (10 * exponent);
+    let size_in_tenths = |exponent: usize| {
+        let unit_bits = 10 * exponent;
+        let half_unit = 1 << (unit_bits - 1);
+        (u128::from(size_bytes) * 10 + half_unit) >> unit_bits
+    };
     // Move to the next unit while the rounded number would be 1024.0 or more.
     while size_in_tenths(exponent) >= 10_240 && exponent + 1 < DISPLAY_UNITS.len() {
         exponent += 1;

@@ -183,11 +183,9 @@ impl LineReader {
         }
         let is_newline_delimited = self.delimiter == ValueDelimiter::Newline;
         // Input that has no LF, but has a CR before its last byte, probably uses CR line endings.
-        if is_newline_delimited
-            && !is_terminated
-            && self.line_number == 1
-            && memchr(b'\r', value).is_some_and(|index| index + 1 < value.len())
-        {
+        let is_only_line = self.line_number == 1 && !is_terminated;
+        let has_inner_cr = || memchr(b'\r', value).is_some_and(|index| index + 1 < value.len());
+        if is_newline_delimited && is_only_line && has_inner_cr() {
             return Err(ValuesError::CrLineEndings { name: self.source_name.clone() });
         }
         if value.len() > MAX_VALUE_BYTES {
@@ -210,7 +208,9 @@ impl LineReader {
         // Report UTF-16 only if about half of the bytes are NUL and a delimiter ended the value. The second condition
         // rules out NUL-delimited one-letter values, which have the same byte pattern but no line ending. A UTF-16 file
         // would already have failed in its first line.
-        if self.line_number > 1 || !is_terminated || value.len() < 2 || nul_count * 2 + 1 < value.len() {
+        let is_half_nul = value.len() >= 2 && nul_count * 2 + 1 >= value.len();
+        let looks_like_utf16 = self.line_number <= 1 && is_terminated && is_half_nul;
+        if !looks_like_utf16 {
             return self.error_at(self.line_number, RowError::Nul);
         }
         ValuesError::Utf16 {

@@ -50,9 +50,9 @@ impl Preamble {
         // A row such as `baseline,auto` also passes for names, so the text above it must stand out too.
         let has_empty_row = row_count > first_number + index as u64 + 1;
         let has_number = first_cells.iter().any(|cell| is_numeric(cell));
-        let is_certain = sheet_header.or(wider_header).is_some()
-            || is_remark(first_row) && !is_remark(later_rows[index])
-            || has_empty_row && has_number;
+        let has_distinct_header = sheet_header.or(wider_header).is_some();
+        let starts_with_remark = is_remark(first_row) && !is_remark(later_rows[index]);
+        let is_certain = has_distinct_header || starts_with_remark || (has_empty_row && has_number);
         if !(is_certain || has_empty_row || has_number) {
             return None;
         }
@@ -119,8 +119,9 @@ fn find_wider_header(first_row: &ValueRow, later_rows: &[&ValueRow]) -> Option<u
     let is_one_cell = first_row.iter().filter(|cell| is_filled(cell)).count() == 1;
     let has_digit = |row: &ValueRow| row.iter().flatten().any(u8::is_ascii_digit);
     // A single unnamed column is common, so it takes more evidence.
-    let is_header =
-        is_one_cell || max_width > width(first_row) + 1 || !has_digit(later_rows[index]) && has_digit(data_row);
+    let has_several_unnamed_columns = max_width > width(first_row) + 1;
+    let has_names_above_numbers = !has_digit(later_rows[index]) && has_digit(data_row);
+    let is_header = is_one_cell || has_several_unnamed_columns || has_names_above_numbers;
     is_header.then_some(index)
 }
 
@@ -130,8 +131,9 @@ fn names_numeric_column(rows: &[&ValueRow], index: usize) -> bool {
     let distinct_names: BTreeSet<&Vec<u8>> = names.iter().filter(|name| is_filled(name) && !is_numeric(name)).collect();
     let is_numeric_column = |column: usize| {
         let has_number = |row: &ValueRow| row.get(column).is_some_and(|cell| is_numeric(cell));
-        !MISSING_VALUES.iter().any(|word| names[column].trim_ascii().eq_ignore_ascii_case(word.as_bytes()))
-            && rows.iter().enumerate().all(|(position, row)| has_number(row) == (position > index))
+        let is_missing_value =
+            MISSING_VALUES.iter().any(|word| names[column].trim_ascii().eq_ignore_ascii_case(word.as_bytes()));
+        !is_missing_value && rows.iter().enumerate().all(|(position, row)| has_number(row) == (position > index))
     };
     index + 1 < rows.len() && distinct_names.len() == names.len() && (0..names.len()).any(is_numeric_column)
 }

@@ -281,8 +281,9 @@ pub fn has_process_with_args(args: &[&str]) -> bool {
     let wanted = format!("\0{}\0", args.join("\0"));
     let uid = rustix::process::geteuid().as_raw();
     let is_other_process = |entry: &std::fs::DirEntry| {
-        entry.file_name().to_str().and_then(|name| name.parse().ok()).is_some_and(|pid: u32| pid != std::process::id())
-            && entry.metadata().is_ok_and(|metadata| metadata.uid() == uid)
+        let pid: Option<u32> = entry.file_name().to_str().and_then(|name| name.parse().ok());
+        let is_other_process = pid.is_some_and(|pid| pid != std::process::id());
+        is_other_process && entry.metadata().is_ok_and(|metadata| metadata.uid() == uid)
     };
     // A process that exits during the scan cannot be read, and does not count.
     let processes = std::fs::read_dir("/proc").into_iter().flatten().flatten().filter(is_other_process);

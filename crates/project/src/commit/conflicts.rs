@@ -268,17 +268,15 @@ impl<'a> ConflictResolver<'a> {
             }) {
                 continue;
             }
+            let is_unsent_journal = database_of_journal.is_none() && staged_content.is_none();
+            let belongs_to_database = has_database_signature || existing_file.matches_input == Some(true);
             if !existing_file.is_replaceable() {
                 // Without a database signature, the similar names may be a coincidence. A declared output then goes to
                 // its destination despite the companion's conflict.
                 if has_database_signature || file.declaration == OutputDeclaration::Undeclared {
                     return self.conflict_decision(file, &companion_path, existing_file.conflicting_task());
                 }
-            } else if database_of_journal.is_none()
-                && staged_content.is_none()
-                && replaces_different_content
-                && (has_database_signature || existing_file.matches_input == Some(true))
-            {
+            } else if is_unsent_journal && replaces_different_content && belongs_to_database {
                 // The task replaces the database but did not send this journal, so it belongs to the old database.
                 let may_hold_user_data = existing_file.author == FileAuthor::User;
                 stale_db_journals.push(ReplacedFile {
@@ -319,12 +317,18 @@ impl<'a> ConflictResolver<'a> {
         //
         // A writing program counts only if the file was an input. Otherwise, the program may merely be waiting for the
         // output, for example in a temporary file that it created.
-        let may_conflict = (was_input && metadata.is_file() && has_writer(&file.destination))
+        let is_being_written = was_input && metadata.is_file() && has_writer(&file.destination);
+        // Undeclared files skip the check for hidden edits, because `inspect_existing_file` hashes them anyway.
+        let has_hidden_edit = || {
+            file.declaration != OutputDeclaration::Undeclared
+                && input_version.is_some_and(|input_version| {
+                    input_version.has_hidden_edit(&metadata, || content_at(&file.destination).ok())
+                })
+        };
+        let may_conflict = is_being_written
             || self.is_ctime_after_batch_start(&file.local_path, &metadata)
             || self.committer.versions.lock().has_any_commit_at(path_to_bytes(&file.local_path))
-            // Undeclared files skip the check for hidden edits, because `inspect_existing_file` hashes them anyway.
-            || (file.declaration != OutputDeclaration::Undeclared
-                && input_version.is_some_and(|input_version| input_version.has_hidden_edit(&metadata, || content_at(&file.destination).ok())));
+            || has_hidden_edit();
         if may_conflict && file.content.is_unchanged() {
             return CommitDecision::Discard;
         }

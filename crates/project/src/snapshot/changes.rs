@@ -179,9 +179,10 @@ impl InputSnapshot {
 fn is_unchanged(snapshot_entry: &SnapshotEntry, current_file: &InputFile) -> bool {
     match (&snapshot_entry.kind, &current_file.kind) {
         (SnapshotEntryKind::File { blob, stamp, .. }, InputFileKind::File { stamp: current_stamp }) => {
-            (stamp == current_stamp && !timestamps::can_miss_writes(&current_file.local_path))
-                || (snapshot_entry.mode == current_file.mode
-                    && hash_file(&current_file.local_path).is_ok_and(|hash| hash == *blob))
+            let is_confirmed_by_stamp =
+                stamp == current_stamp && !timestamps::can_miss_writes(&current_file.local_path);
+            let has_same_content = || hash_file(&current_file.local_path).is_ok_and(|hash| hash == *blob);
+            is_confirmed_by_stamp || (snapshot_entry.mode == current_file.mode && has_same_content())
         }
         (SnapshotEntryKind::Symlink { target }, InputFileKind::Symlink { target: current_target }) => {
             target == current_target

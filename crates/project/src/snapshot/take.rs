@@ -131,10 +131,9 @@ fn copy_to_data_file<'f>(
     let mut non_source_bytes = 0;
     for (file, stamp) in files {
         non_source_bytes += if all_files_fit || is_source_or_executable(file) { 0 } else { stamp.size_bytes };
-        if offset + stamp.size_bytes > MAX_SNAPSHOT_DATA_BYTES
-            || non_source_bytes > MAX_NON_SOURCE_DATA_BYTES
-            || copied_files.contains_key(&stamp)
-        {
+        let exceeds_limit =
+            offset + stamp.size_bytes > MAX_SNAPSHOT_DATA_BYTES || non_source_bytes > MAX_NON_SOURCE_DATA_BYTES;
+        if exceeds_limit || copied_files.contains_key(&stamp) {
             continue;
         }
         let content = fs::read(&file.local_path).map_err(|error| InputError::unreadable(&file.local_path, error))?;

@@ -305,12 +305,14 @@ mod tests {
             ] = std::array::from_fn(|bit| bits >> bit & 1 == 1);
             let verbose = u8::from(verbose_bit_0) + 2 * u8::from(verbose_bit_1);
             // The CLI has always rejected these combinations, so no release has stored them.
-            if (is_live && (keeps_order || is_mute || json_tasks || has_stdout_dir))
-                || (has_stdout_dir && (is_mute || json_tasks))
-                || (json_tasks && (tags || !json))
-                || (has_tag_pattern && !tags)
-                || (is_quiet && verbose > 0)
-            {
+            let conflicts = [
+                is_live && (keeps_order || is_mute || json_tasks || has_stdout_dir),
+                has_stdout_dir && (is_mute || json_tasks),
+                json_tasks && (tags || !json),
+                has_tag_pattern && !tags,
+                is_quiet && verbose > 0,
+            ];
+            if conflicts.contains(&true) {
                 continue;
             }
             let tag_pattern_field = if has_tag_pattern { &tag_pattern_field } else { "" };

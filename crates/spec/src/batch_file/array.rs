@@ -178,9 +178,10 @@ impl JobArray {
         }
         // Other axes only repeat the values, unless they are empty.
         let is_needed = |axis: &&Axis| {
-            axis.names.iter().any(|name| names.contains(name))
-                || (axis.names.is_empty() && missing_name.is_some())
-                || axis.values().is_some_and(|values| values.count() == 0)
+            let has_requested_column = axis.names.iter().any(|name| names.contains(name));
+            let may_have_missing_column = axis.names.is_empty() && missing_name.is_some();
+            let is_empty = axis.values().is_some_and(|values| values.count() == 0);
+            has_requested_column || may_have_missing_column || is_empty
         };
         if !self.references.is_empty() {
             return Err("the axes refer to each other in a cycle".to_owned());

@@ -101,7 +101,9 @@ pub(super) fn rgb_to_yuv420(frame: &[[u8; 3]], size: Size, matrix: YuvMatrix) ->
     // Converts the sum of `pixel_count` pixels to one rounded sample. `offset` is the plane's value for black.
     let convert = |(weights, offset): ([i32; 3], i32), rgb: [i32; 3], pixel_count: i32| {
         let sum: i32 = weights.iter().zip(rgb).map(|(weight, channel)| weight * channel).sum();
-        ((sum + (32768 + (offset << 16)) * pixel_count) / (pixel_count << 16)) as u8
+        // The weights have 16 fractional bits. Adding one half rounds to the nearest integer.
+        let bias = (offset << 16) + (1 << 15);
+        ((sum + bias * pixel_count) / (pixel_count << 16)) as u8
     };
     let mut bytes = Vec::with_capacity(frame.len() * 3 / 2);
     bytes.extend(frame.iter().map(|pixel| convert((y_weights, 16), pixel.map(i32::from), 1)));

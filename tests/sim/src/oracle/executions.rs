@@ -309,18 +309,21 @@ impl Oracle {
     /// does not justify rerunning them.
     fn was_stopped_early(&self, history: &OracleHistory, replica: &ExecutionRecord) -> bool {
         let is_unfinished = |task: TaskId| {
-            self.scenario.job_plan(task).kind != JobKind::Service
-                && history.deliveries.get(&task).is_some_and(|delivery| delivery.state == TaskLifecycle::Cancelled)
-                && history
-                    .executions_of(task)
-                    .all(|execution| execution.exit != Some(CommandExit::Success) || history.is_outcome_lost(execution))
+            let is_service = self.scenario.job_plan(task).kind == JobKind::Service;
+            let is_cancelled =
+                history.deliveries.get(&task).is_some_and(|delivery| delivery.state == TaskLifecycle::Cancelled);
+            let has_no_result = history
+                .executions_of(task)
+                .all(|execution| execution.exit != Some(CommandExit::Success) || history.is_outcome_lost(execution));
+            !is_service && is_cancelled && has_no_result
         };
+        let was_disk_full =
+            history.project_disk_filled_at.is_some_and(|filled_at| Some(filled_at) <= replica.exited_at);
+        let was_interrupted_later =
+            history.interruptions.last().is_some_and(|interruption| Some(interruption.started_at) >= replica.exited_at);
         replica.exit == Some(CommandExit::Success)
-            && history.project_disk_filled_at.is_some_and(|filled_at| Some(filled_at) <= replica.exited_at)
-            && history
-                .interruptions
-                .last()
-                .is_some_and(|interruption| Some(interruption.started_at) >= replica.exited_at)
+            && was_disk_full
+            && was_interrupted_later
             && self.tasks().any(is_unfinished)
     }
 

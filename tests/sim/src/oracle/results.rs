@@ -34,10 +34,11 @@ impl Oracle {
         self.check_output_file(&history, task, delivery);
         // A manager that cannot commit a retry request reports the affected tasks as cancelled. The retry never took
         // effect, so the next manager still sees them as failed.
-        let stays_failed = outcome.state == TaskLifecycle::Cancelled
-            && outcome.reason.is_none()
-            && history.controls.retry_response_count < history.controls.retry_request_count
-            && history.deliveries.get(&task).is_some_and(|previous| previous.state == TaskLifecycle::Failed);
+        let is_cancelled_without_reason = outcome.state == TaskLifecycle::Cancelled && outcome.reason.is_none();
+        let has_unanswered_retry = history.controls.retry_response_count < history.controls.retry_request_count;
+        let has_failed_before =
+            history.deliveries.get(&task).is_some_and(|previous| previous.state == TaskLifecycle::Failed);
+        let stays_failed = is_cancelled_without_reason && has_unanswered_retry && has_failed_before;
         if !stays_failed {
             history.deliveries.insert(task, delivery);
         }
@@ -79,10 +80,9 @@ impl Oracle {
                 && (*previous != delivery || has_invalid_rows)
         };
         // A final result may be reported again only if it is unchanged and a crash may have lost the first delivery.
-        if let Some(previous) = history
-            .deliveries
-            .get(&task)
-            .filter(|previous| previous.state != TaskLifecycle::Cancelled && !was_retried(previous))
+        let is_final =
+            |previous: &&DeliveryRecord| previous.state != TaskLifecycle::Cancelled && !was_retried(previous);
+        if let Some(previous) = history.deliveries.get(&task).filter(is_final)
             && (*previous != delivery || !history.may_redeliver)
         {
             return Err((OracleRule::Result, format!("it was already reported as {previous:?}")));

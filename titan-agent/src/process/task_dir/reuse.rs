@@ -76,8 +76,9 @@ impl TaskDirectory {
 
     /// Returns true if an entry of `..` stays while the worker runs, because it is from its start or open.
     pub(super) fn stays_in_parent_dir(&self, entry: &Path) -> bool {
-        self.start_parent_entries.iter().any(|start_entry| start_entry == entry)
-            || entry.file_name().is_some_and(|name| self.open_paths.contains(&[b"../", name.as_bytes()].concat()))
+        let existed_at_start = self.start_parent_entries.iter().any(|start_entry| start_entry == entry);
+        let is_open = |name: &std::ffi::OsStr| self.open_paths.contains(&[b"../", name.as_bytes()].concat());
+        existed_at_start || entry.file_name().is_some_and(is_open)
     }
 
     /// Like [`Self::release`], but leaves the directory to its worker. Returns false if that cannot run another task.

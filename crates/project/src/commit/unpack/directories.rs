@@ -141,8 +141,9 @@ impl ResultUnpacker<'_> {
         // default mode `0o777`, which equals `PERMISSION_BITS`.
         let may_have_been_modified =
             self.task_files.is_synced || mode_change.is_some() || directory.sent_mode != PERMISSION_BITS;
-        let has_attributes_to_journal = mode_change.is_some_and(|mode_change| !mode_change.is_unchanged())
-            || (may_have_been_modified && self.committer.project.has_jobs_with_successors());
+        let has_new_mode = mode_change.is_some_and(|mode_change| !mode_change.is_unchanged());
+        let has_attributes_to_journal =
+            has_new_mode || (may_have_been_modified && self.committer.project.has_jobs_with_successors());
         !has_contents || (has_attributes_to_journal && !matches!(directory.destination, EntryDestination::Blocked(_)))
     }
 

@@ -246,8 +246,10 @@ impl<'a> ResultUnpacker<'a> {
             .changed_inputs
             .get(&local_path)
             .is_some_and(|(_, input_version)| input_version.content == Some(CommittedContent::Directory));
+        let is_undeclared_directory =
+            content == CommittedContent::Directory && declaration == OutputDeclaration::Undeclared;
         if is_input_directory
-            && (content, declaration) == (CommittedContent::Directory, OutputDeclaration::Undeclared)
+            && is_undeclared_directory
             && !self.committer.project.is_on_host()
             && !self.is_directory_without_symlinks(&local_path)
         {
@@ -396,11 +398,14 @@ impl<'a> ResultUnpacker<'a> {
         if let (CommittedContent::File(blob), Some((_, input_version))) =
             (last_entry.content, self.changed_inputs.get(&last_entry.local_path))
             && last_entry.declaration == OutputDeclaration::Undeclared
-            && input_version.content == Some(last_entry.content)
-            && input_version.mode_change.is_some_and(ModeChange::is_unchanged)
-            && input_version.size_and_mtime.is_some_and(|(_, mtime_ns)| mtime_ns == last_entry.attributes.mtime_ns)
         {
-            last_entry.content = CommittedContent::UnchangedInput(blob);
+            let has_same_content = input_version.content == Some(last_entry.content);
+            let has_same_mode = input_version.mode_change.is_some_and(ModeChange::is_unchanged);
+            let has_same_mtime =
+                input_version.size_and_mtime.is_some_and(|(_, mtime_ns)| mtime_ns == last_entry.attributes.mtime_ns);
+            if has_same_content && has_same_mode && has_same_mtime {
+                last_entry.content = CommittedContent::UnchangedInput(blob);
+            }
         }
         file.flush()
             .and_then(|()| file.get_ref().set_modified(time_from_unix_nanos(last_entry.attributes.mtime_ns)))

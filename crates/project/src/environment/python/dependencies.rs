@@ -222,6 +222,10 @@ impl PythonDependencies {
             pinned_version_text.split(|c: char| !c.is_ascii_digit()).filter_map(|number| number.parse().ok());
         let previous_key = key_hasher.finish();
         let input_files = if has_uv_lock { vec![UV_LOCK] } else { input_files_in_dir };
+        let may_have_local_packages = is_installable_package
+            || legacy_key_files.may_refer_to_package_dirs
+            || additional_files.may_refer_to_package_dirs
+            || foreign_lock.is_some();
         Ok(Self {
             key: BlobId::of(previous_key),
             previous_key,
@@ -233,10 +237,7 @@ impl PythonDependencies {
             uv_input_files: input_files.into_iter().map(str::to_owned).collect(),
             has_conda: false,
             may_override_requirements: false,
-            may_have_local_packages: is_installable_package
-                || legacy_key_files.may_refer_to_package_dirs
-                || additional_files.may_refer_to_package_dirs
-                || foreign_lock.is_some(),
+            may_have_local_packages,
             foreign_lock,
             is_installable_package,
             requires_python: parse_requires_python(get_str(&pyproject, "project.requires-python"), PYPROJECT_TOML)?,

@@ -27,14 +27,15 @@ pub(super) fn find_generated_modules(source_dir: &Path) -> Vec<PathBuf> {
                 Some((_, suffix)) => suffix == "abi3.so" || (suffix.starts_with("cpython-") && suffix.ends_with("so")),
                 None => false,
             };
+            let is_cache_dir = || CACHE_MARKER_FILES.iter().any(|marker| path.join(marker).exists());
             if kind.is_file() && is_generated {
                 modules.push(path);
-            } else if kind.is_dir()
-                && !name.contains('.')
-                && !CACHE_MARKER_FILES.iter().any(|marker| path.join(marker).exists())
-                && let Some(remaining_budget) = depth_budget.checked_sub(u32::from(!path.join("__init__.py").exists()))
-            {
-                pending_dirs.push((path, remaining_budget));
+            } else if kind.is_dir() && !name.contains('.') && !is_cache_dir() {
+                // Only directories that are not Python packages count toward the depth.
+                let is_package = path.join("__init__.py").exists();
+                if let Some(remaining_budget) = depth_budget.checked_sub(u32::from(!is_package)) {
+                    pending_dirs.push((path, remaining_budget));
+                }
             }
         }
     }

@@ -186,9 +186,9 @@ impl Selector<'_> {
         let JobValues::Deferred(deferred) = &job.values else { return Ok(()) };
         let producers = deferred.definition.producers();
         let mut joined_jobs = job.dependencies.iter().filter(|dependency| dependency.is_per_task);
-        if (self.selected.contains_key(&id) && producers.iter().any(|producer| self.selected.contains_key(producer)))
-            || joined_jobs.any(|dependency| self.stays_deferred(dependency.job))
-        {
+        let is_selected = |job: &JobId| self.selected.contains_key(job);
+        let is_selected_with_producer = is_selected(&id) && producers.iter().any(is_selected);
+        if is_selected_with_producer || joined_jobs.any(|dependency| self.stays_deferred(dependency.job)) {
             return Err(SelectError::PartialProducer { job: job.name.clone() });
         }
         let runs: BTreeMap<JobId, Option<LastRun>> =
