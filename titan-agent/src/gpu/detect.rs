@@ -42,28 +42,54 @@ pub struct GpuInventory {
     pub has_failed_query: bool,
 }
 
+/// A section of the output of [`DETECTION_SCRIPT`].
+#[derive(Clone, Copy)]
+enum OutputSection {
+    Nvidia,
+    Processes,
+    Mig,
+    Amd,
+}
+
+impl OutputSection {
+    fn from_heading(line: &str) -> Option<Self> {
+        match line {
+            "[nvidia]" => Some(Self::Nvidia),
+            "[processes]" => Some(Self::Processes),
+            "[mig]" => Some(Self::Mig),
+            "[amd]" | "[amd-smi]" | "[amd-names]" | "[amd-ids]" => Some(Self::Amd),
+            _ => None,
+        }
+    }
+}
+
 impl GpuInventory {
     /// Parses the output of [`DETECTION_SCRIPT`], ignoring any warnings and errors from the tools.
     pub fn parse<'l>(lines: impl Iterator<Item = &'l str>) -> Self {
         let mut inventory = Self::default();
-        let mut section = "";
+        let mut section = None;
         let mut amd_tables = AmdTables::default();
         let mut mig_partitions = MigPartitions::default();
         for line in lines.map(str::trim) {
-            match (section, line) {
-                (_, "[failed]") => inventory.has_failed_query = true,
-                (_, "[nvidia]" | "[processes]" | "[mig]" | "[amd]" | "[amd-smi]" | "[amd-names]" | "[amd-ids]") => {
-                    (section, inventory.has_vendor_tool) = (line, true);
-                }
-                ("[nvidia]", _) => inventory.devices.extend(parse_nvidia_device(line)),
-                ("[processes]", _) => {
+            if line == "[failed]" {
+                inventory.has_failed_query = true;
+                continue;
+            }
+            if let Some(next_section) = OutputSection::from_heading(line) {
+                section = Some(next_section);
+                inventory.has_vendor_tool = true;
+                continue;
+            }
+            match section {
+                Some(OutputSection::Nvidia) => inventory.devices.extend(parse_nvidia_device(line)),
+                Some(OutputSection::Processes) => {
                     inventory.add_process(line);
                 }
-                ("[mig]", _) => {
+                Some(OutputSection::Mig) => {
                     mig_partitions.parse_line(line);
                 }
-                ("[amd]" | "[amd-smi]" | "[amd-names]" | "[amd-ids]", _) => amd_tables.parse_line(line),
-                _ => {}
+                Some(OutputSection::Amd) => amd_tables.parse_line(line),
+                None => {}
             }
         }
         inventory.devices = inventory.devices.into_iter().flat_map(|gpu| mig_partitions.expand(gpu)).collect();

@@ -20,22 +20,8 @@ use super::durable::{ExternalScheduler, SchedulerJob, SchedulerJobState, SubmitO
 use super::placeholder::{connector_script, placeholder_script};
 use super::submit_host::{SubmitHost, shell_join};
 use crate::{LaunchContext, LaunchError};
-use parser::SqueueEntry;
+use parser::{SqueueEntry, SqueueState};
 pub(super) use srun::SrunLauncher;
-
-/// The states in which a job has no processes and will not start any.
-const TERMINAL_STATES: [&str; 10] = [
-    "BOOT_FAIL",
-    "CANCELLED",
-    "COMPLETED",
-    "DEADLINE",
-    "FAILED",
-    "NODE_FAIL",
-    "OUT_OF_MEMORY",
-    "PREEMPTED",
-    "REVOKED",
-    "TIMEOUT",
-];
 
 pub(super) struct SlurmScheduler {
     host_name: String,
@@ -95,15 +81,11 @@ impl SlurmScheduler {
 
     fn job_from_entry(&self, entry: &SqueueEntry, context: &LaunchContext) -> SchedulerJob {
         let SqueueEntry { id, state, node, .. } = entry;
-        let state = match state.as_str() {
-            "RUNNING" | "SUSPENDED" | "STOPPED" | "SIGNALING" | "RESIZING" => {
-                SchedulerJobState::Running(self.allocation_terms(entry))
-            }
-            "COMPLETING" | "STAGE_OUT" => SchedulerJobState::Stopping(format!("Slurm is stopping job {id}")),
-            state if TERMINAL_STATES.contains(&state) => {
-                SchedulerJobState::Ended(format!("Slurm job {id} has ended ({state})"))
-            }
-            _ => SchedulerJobState::Pending(entry.pending_reason()),
+        let state = match state {
+            SqueueState::Running => SchedulerJobState::Running(self.allocation_terms(entry)),
+            SqueueState::Stopping => SchedulerJobState::Stopping(format!("Slurm is stopping job {id}")),
+            SqueueState::Ended(name) => SchedulerJobState::Ended(format!("Slurm job {id} has ended ({name})")),
+            SqueueState::Pending | SqueueState::Other => SchedulerJobState::Pending(entry.pending_reason()),
         };
         let cluster_arg = entry.cluster.as_ref().map(|cluster| format!("--clusters={cluster}"));
         let scancel_args = ["scancel".to_owned(), "--quiet".to_owned()].into_iter().chain(cluster_arg.clone());

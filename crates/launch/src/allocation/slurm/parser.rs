@@ -19,10 +19,48 @@ const COLUMNS: [(&str, usize); 7] = [
     ("tres-per-node", 200),
     ("Reason", 200),
 ];
+/// The states in which a job has no processes and will not start any.
+const TERMINAL_STATES: [&str; 10] = [
+    "BOOT_FAIL",
+    "CANCELLED",
+    "COMPLETED",
+    "DEADLINE",
+    "FAILED",
+    "NODE_FAIL",
+    "OUT_OF_MEMORY",
+    "PREEMPTED",
+    "REVOKED",
+    "TIMEOUT",
+];
 /// Substrings of the errors that indicate a limit on submitted jobs or a full queue.
 const SUBMIT_LIMIT_PATTERNS: [&str; 3] = ["MaxSubmit", "GrpSubmit", "temporarily unable to accept job"];
 const CONTROLLER_DOWN_PATTERNS: [&str; 4] =
     ["Socket timed out", "Unable to contact", "Connection refused", "Zero Bytes were"];
+
+/// The state of a job in the output of `squeue`. States that Titan treats alike share a variant.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(super) enum SqueueState {
+    Pending,
+    Running,
+    Stopping,
+    /// Holds Slurm's name for the state, such as `TIMEOUT`.
+    Ended(String),
+    /// Any other state, such as `CONFIGURING`. The job may still start.
+    #[default]
+    Other,
+}
+
+impl SqueueState {
+    fn parse(name: &str) -> Self {
+        match name {
+            "PENDING" => Self::Pending,
+            "RUNNING" | "SUSPENDED" | "STOPPED" | "SIGNALING" | "RESIZING" => Self::Running,
+            "COMPLETING" | "STAGE_OUT" => Self::Stopping,
+            _ if TERMINAL_STATES.contains(&name) => Self::Ended(name.to_owned()),
+            _ => Self::Other,
+        }
+    }
+}
 
 /// One job in the output of `squeue`.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -30,7 +68,7 @@ pub(super) struct SqueueEntry {
     pub(super) id: String,
     /// Set only if `squeue` was called with `--clusters`.
     pub(super) cluster: Option<String>,
-    pub(super) state: String,
+    pub(super) state: SqueueState,
     /// Slurm's explanation of the state, such as `Resources` for a pending job.
     pub(super) reason: String,
     pub(super) time_left: Option<Duration>,
@@ -88,7 +126,7 @@ impl SqueueEntry {
         Some(Self {
             id: id.to_owned(),
             cluster: None,
-            state: state.to_owned(),
+            state: SqueueState::parse(state),
             reason: reason.to_owned(),
             time_left: time(time_left),
             node: node.to_owned(),

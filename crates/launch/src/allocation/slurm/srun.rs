@@ -15,7 +15,7 @@ use super::super::placeholder::GREETING_MARKER;
 use super::super::{
     AllocationTerms, Allocator, PendingCallback, RecoveredAllocation, SchedulerPoller, reserve_with_short_timeout,
 };
-use super::parser::{self, NodeResources, SqueueEntry};
+use super::parser::{self, NodeResources, SqueueEntry, SqueueState};
 use super::{SlurmScheduler, commands};
 use crate::bootstrap::{AgentSettings, MarkedLineReader};
 use crate::{AgentLink, BoxFuture, HostShell, LaunchContext, LaunchError, LaunchErrorKind, Launcher, bootstrap};
@@ -115,7 +115,7 @@ impl SrunLauncher {
             loop {
                 poller.sleep().await;
                 let entries = self.slurm().list_host_squeue_entries(context).await.unwrap_or_default();
-                let pending_entries = entries.iter().filter(|entry| entry.state == "PENDING");
+                let pending_entries = entries.iter().filter(|entry| entry.state == SqueueState::Pending);
                 for reason in pending_entries.filter_map(SqueueEntry::pending_reason) {
                     poller.report_if_changed(reason);
                 }
