@@ -69,7 +69,7 @@ impl CommonOptions {
             ..BatchSettings::default()
         };
         let scheduler = settings.apply_to(&selection.cluster.scheduler);
-        scheduler.check().map_err(|error| CliError::with_hint(exit::USAGE, &error, error.remedy()))?;
+        scheduler.check().map_err(|error| CliError::with_hint(exit::USAGE, &error, error.hint()))?;
         let output = OutputSettings {
             json: reporting.json,
             report_path: reporting.report.clone(),

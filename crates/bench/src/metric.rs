@@ -234,23 +234,23 @@ mod tests {
     }
 
     /// Returns whether the median meets the limit, and whether `--check` fails.
-    fn verdict(threshold: Threshold, ratios: &[f64]) -> (Option<bool>, bool) {
+    fn evaluate(threshold: Threshold, ratios: &[f64]) -> (Option<bool>, bool) {
         let metric = metric(threshold, ratios);
         (metric.meets_limit(), metric.is_regression())
     }
 
     #[test]
     fn missing_the_limit_in_every_run_is_a_regression() {
-        assert_eq!(verdict(MIN_RATE, &[0.49, 0.45, 0.48]), (Some(false), true));
-        assert_eq!(verdict(MAX_TIME, &[2.1, 2.3, 2.2]), (Some(false), true));
-        assert_eq!(verdict(MAX_TIME, &[2.1]), (Some(false), true));
+        assert_eq!(evaluate(MIN_RATE, &[0.49, 0.45, 0.48]), (Some(false), true));
+        assert_eq!(evaluate(MAX_TIME, &[2.1, 2.3, 2.2]), (Some(false), true));
+        assert_eq!(evaluate(MAX_TIME, &[2.1]), (Some(false), true));
     }
 
     #[test]
     fn noisy_runs_are_not_a_regression() {
-        assert_eq!(verdict(MIN_RATE, &[0.7, 0.1, 0.6]), (Some(true), false));
-        assert_eq!(verdict(MIN_RATE, &[0.2, 0.1, 0.5]), (Some(false), false));
-        assert_eq!(verdict(MAX_TIME, &[9.0, 2.0, 9.0]), (Some(false), false));
+        assert_eq!(evaluate(MIN_RATE, &[0.7, 0.1, 0.6]), (Some(true), false));
+        assert_eq!(evaluate(MIN_RATE, &[0.2, 0.1, 0.5]), (Some(false), false));
+        assert_eq!(evaluate(MAX_TIME, &[9.0, 2.0, 9.0]), (Some(false), false));
     }
 
     #[test]
@@ -260,7 +260,7 @@ mod tests {
 
     #[test]
     fn metric_without_limit_is_never_a_regression() {
-        assert_eq!(verdict(Threshold::Informational, &[0.001]), (None, false));
+        assert_eq!(evaluate(Threshold::Informational, &[0.001]), (None, false));
     }
 
     #[test]

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
-use titan_config::cluster::slots::MOST_SLOTS;
+use titan_config::cluster::slots::MAX_SLOTS;
 use titan_config::text::printable;
 use titan_spec::hosts::HostSelectionEnv;
 use titan_store::request::ControlAction;
@@ -52,7 +52,7 @@ enum HostCommand {
         #[arg(value_name = "HOST")]
         host: String,
         /// Number of concurrent tasks
-        #[arg(value_name = "N", value_parser = clap::value_parser!(u32).range(1..=i64::from(MOST_SLOTS)))]
+        #[arg(value_name = "N", value_parser = clap::value_parser!(u32).range(1..=i64::from(MAX_SLOTS)))]
         slots: u32,
     },
 }

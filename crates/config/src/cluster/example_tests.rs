@@ -6,7 +6,7 @@ use std::time::Duration;
 use super::Ports;
 use super::{Cluster, Host, Reach, Scheduler, SshOptions, Trust, host, scheduler, ssh};
 use crate::cluster::slots::Slots;
-use crate::cluster::slurm::Asked;
+use crate::cluster::slurm::AllocationRequest;
 
 const EXAMPLE: &str = include_str!("../../../../cluster.toml.example");
 /// Trailing comment that marks a value in the example file as a sample value instead of the key's default.
@@ -53,12 +53,12 @@ fn documented_defaults_match_code() {
     let podman = Reach::Command(["podman", "exec", "-i", "c1", "sh"].map(str::to_owned).to_vec());
     let custom_command =
         Reach::Command(["podman", "exec", "-i", "--env", "LANG=C.UTF-8", "c2", "sh"].map(str::to_owned).to_vec());
-    let slurm = Reach::Slurm(Asked::parse("-p batch -c 8 -t 1h").unwrap().node);
+    let slurm = Reach::Slurm(AllocationRequest::parse("-p batch -c 8 -t 1h").unwrap().node);
     let hosts =
         [("render1", render1), ("localhost", Reach::Local), ("c1", podman), ("slurm", slurm), ("c2", custom_command)];
     assert_eq!(cluster.hosts[..hosts.len()], hosts.map(|(name, reach)| Host::new(name, reach)));
     // The remaining host is the Kubernetes pod, which shares its default idle timeout with Slurm nodes.
-    assert_eq!(cluster.hosts[5].pool().and_then(|pool| pool.idle), Some(super::slurm::IDLE));
+    assert_eq!(cluster.hosts[5].pool().and_then(|pool| pool.idle), Some(super::slurm::DEFAULT_IDLE_TIMEOUT));
 }
 
 #[test]

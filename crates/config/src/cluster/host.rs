@@ -13,8 +13,8 @@ use super::{Advertise, Host, Reach, Trust, advertise};
 use crate::ValueError;
 use crate::cluster::destination::Destination;
 use crate::cluster::kubernetes::{self, Pod};
-use crate::cluster::slots::{MOST_SLOTS, Slots};
-use crate::cluster::slurm::{self, Asked, MOST_NODES};
+use crate::cluster::slots::{MAX_SLOTS, Slots};
+use crate::cluster::slurm::{self, AllocationRequest, MAX_NODES};
 use crate::text::shorten;
 use crate::toml_file::{SectionReader, SectionSchema, check_no_nul, scalar_text, toml_quote};
 
@@ -122,7 +122,7 @@ impl CommonHostSettings {
     /// Reads the settings from a `[defaults]` or `[[host]]` table.
     pub(super) fn read(section: &mut SectionReader<'_, '_>) -> Self {
         Self {
-            slots: section.integer("slots", 1..=MOST_SLOTS),
+            slots: section.integer("slots", 1..=MAX_SLOTS),
             memory: section.memory("memory"),
             env: section.env_vars("env").unwrap_or_default(),
             scratch: section.parse_with("scratch", parse_scratch),
@@ -256,12 +256,12 @@ fn read_advertise(section: &mut SectionReader<'_, '_>) -> Option<String> {
 /// The allocation request of a `[[host]]` table that defines a pool.
 enum PoolRequest {
     /// The `srun` options and the number of nodes.
-    Slurm(Asked, u32),
+    Slurm(AllocationRequest, u32),
     Kubernetes(Pod),
 }
 
 fn read_pool_request(section: &mut SectionReader<'_, '_>) -> Option<PoolRequest> {
-    let node_count = section.integer("nodes", 1..=MOST_NODES);
+    let node_count = section.integer("nodes", 1..=MAX_NODES);
     let idle_timeout = section.duration("idle");
     let is_slurm = section.has_key("slurm");
     let is_kubernetes = section.has_key("kubernetes");

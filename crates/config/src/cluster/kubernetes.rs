@@ -10,7 +10,7 @@ use titan_proto::command::GPU_RESOURCE;
 
 use super::Host;
 use super::pod_settings::{parse_partial_pod, parse_pod};
-use super::slurm::IDLE;
+use super::slurm::DEFAULT_IDLE_TIMEOUT;
 use crate::as_text;
 
 /// Default pool name.
@@ -53,7 +53,7 @@ impl Pod {
             gpus: None,
             pods: 1,
             template: None,
-            idle: IDLE,
+            idle: DEFAULT_IDLE_TIMEOUT,
         }
     }
 

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use super::kubernetes::{Pod, millicpus};
-use super::slurm::MOST_NODES;
+use super::slurm::MAX_NODES;
 use crate::ValueError;
 use crate::suggest::closest_match;
 use crate::text::shorten;
@@ -137,7 +137,7 @@ fn apply_setting(pod: &mut Pod, key: &str, value: &str) -> Result<(), PodSetting
         "memory" if value.ends_with('i') => pod.memory_bytes = Some(parse_memory(&format!("{value}B"))?),
         "memory" => pod.memory_bytes = Some(parse_memory(value)?),
         "gpus" => pod.gpus = Some(parse_count(0, MAX_GPUS_PER_POD)?),
-        "pods" => pod.pods = parse_count(1, MOST_NODES)?,
+        "pods" => pod.pods = parse_count(1, MAX_NODES)?,
         _ => {
             let suggestion =
                 SCHEMA.suggestions.iter().find(|(wrong_key, _)| *wrong_key == key).map(|(_, suggestion)| *suggestion);

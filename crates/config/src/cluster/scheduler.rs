@@ -174,7 +174,7 @@ pub struct SchedulerError {
 
 impl SchedulerError {
     /// Returns a hint on how to fix the error, which suggests a new value for a key or command-line option.
-    pub fn remedy(&self) -> &str {
+    pub fn hint(&self) -> &str {
         &self.hint
     }
 }
@@ -214,7 +214,7 @@ pub(super) fn read(section: &mut SectionReader<'_, '_>) -> Scheduler {
     if let Err(error) = scheduler.check() {
         // Report the error at the first conflicting key that the file sets.
         let key = error.keys.iter().find(|key| section.has_key(key)).unwrap_or(&error.keys[0]);
-        section.reject_value(key, error.to_string(), error.remedy());
+        section.reject_value(key, error.to_string(), error.hint());
     }
     scheduler
 }
@@ -255,7 +255,7 @@ mod tests {
         let mut scheduler = Scheduler::default();
         modify(&mut scheduler);
         let error = scheduler.check().unwrap_err();
-        format!("{error}: {}", error.remedy())
+        format!("{error}: {}", error.hint())
     }
 
     #[test]

@@ -5,7 +5,7 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 /// Maximum number of slots per host.
-pub const MOST_SLOTS: u32 = titan_proto::message::MAX_SLOTS;
+pub const MAX_SLOTS: u32 = titan_proto::message::MAX_SLOTS;
 
 /// A value of the `-j` option: the number of slots, either absolute or relative to the host's core count.
 ///
@@ -28,11 +28,11 @@ impl Jobs {
     pub fn resolve(self, cores: u32) -> u32 {
         let slots = match self {
             Self::Count(count) => count,
-            Self::Percent(percent) => (u64::from(cores) * u64::from(percent) / 100).min(u64::from(MOST_SLOTS)) as u32,
+            Self::Percent(percent) => (u64::from(cores) * u64::from(percent) / 100).min(u64::from(MAX_SLOTS)) as u32,
             Self::More(delta) => cores.saturating_add(delta),
             Self::Fewer(delta) => cores.saturating_sub(delta),
         };
-        slots.clamp(1, MOST_SLOTS)
+        slots.clamp(1, MAX_SLOTS)
     }
 }
 
@@ -55,7 +55,7 @@ pub fn parse_jobs(text: &str) -> Result<Jobs, String> {
         Jobs::Count(0) | Jobs::Percent(0) => {
             Err("the number of concurrent tasks must be at least 1 (-j0 does not mean unlimited in Titan)".to_owned())
         }
-        Jobs::Count(count) if count > MOST_SLOTS => Err(format!("the maximum is {MOST_SLOTS} concurrent tasks")),
+        Jobs::Count(count) if count > MAX_SLOTS => Err(format!("the maximum is {MAX_SLOTS} concurrent tasks")),
         jobs => Ok(jobs),
     }
 }
@@ -88,8 +88,8 @@ impl Slots {
     /// Returns the number of slots for a host with `cores` usable cores. The result is at least 1.
     pub fn resolve(self, cores: u32) -> u32 {
         match self {
-            Self::Cores => cores.clamp(1, MOST_SLOTS),
-            Self::Exactly(slots) => slots.clamp(1, MOST_SLOTS),
+            Self::Cores => cores.clamp(1, MAX_SLOTS),
+            Self::Exactly(slots) => slots.clamp(1, MAX_SLOTS),
             Self::Jobs(jobs) => jobs.resolve(cores),
         }
     }
@@ -131,7 +131,7 @@ mod tests {
         #[test]
         fn parsed_values_are_in_range_and_round_trip(text in "[-+]?[0-9]{1,12}%?|.*", cores: u32) {
             if let Ok(jobs) = parse_jobs(&text) {
-                prop_assert!((1..=MOST_SLOTS).contains(&jobs.resolve(cores)));
+                prop_assert!((1..=MAX_SLOTS).contains(&jobs.resolve(cores)));
                 prop_assert_eq!(parse_jobs(&jobs.to_string()), Ok(jobs));
             }
         }

@@ -13,9 +13,9 @@ use crate::units::parse_duration;
 /// Default pool name.
 pub const NAME: &str = "slurm";
 /// Maximum number of nodes in a pool.
-pub const MOST_NODES: u32 = 1_000;
+pub const MAX_NODES: u32 = 1_000;
 /// Default idle timeout after which a node is released.
-pub const IDLE: Duration = Duration::from_secs(120);
+pub const DEFAULT_IDLE_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The Slurm allocation request for one node of a pool.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -35,9 +35,9 @@ pub struct SlurmNode {
     pub node: Option<String>,
 }
 
-/// The resources that the user asked Slurm for: the parsed `srun` options of a pool.
+/// The resources to request from Slurm: the parsed `srun` options of a pool.
 #[derive(Debug, PartialEq, Eq)]
-pub struct Asked {
+pub struct AllocationRequest {
     /// The allocation request for each node.
     pub node: SlurmNode,
     /// Number of nodes requested with `-N`.
@@ -107,7 +107,7 @@ impl SlurmNode {
     }
 }
 
-impl Asked {
+impl AllocationRequest {
     /// Parses `srun` options. The error describes the problem and how to fix it.
     pub fn parse(text: &str) -> Result<Self, String> {
         parse_srun_options(text).map_err(|error| error.to_string())
@@ -189,7 +189,7 @@ mod tests {
 
     #[test]
     fn srun_options_expand_to_one_host_per_node() {
-        let options = Asked::parse("-p batch -N 4 -c8 -t 1h --gres=gpu:a100:2 --constraint 'a b'").unwrap();
+        let options = AllocationRequest::parse("-p batch -N 4 -c8 -t 1h --gres=gpu:a100:2 --constraint 'a b'").unwrap();
         let expected_args =
             ["-p", "batch", "--cpus-per-task=8", "--time=60", "--gres=gpu:a100:2", "--constraint", "a b"];
         assert_eq!(options.node.words, expected_args);
@@ -203,7 +203,7 @@ mod tests {
 
     /// Parses `srun` options, and returns the space-separated arguments of each resulting Slurm job.
     fn args_per_job(text: &str) -> Vec<String> {
-        let options = Asked::parse(text).unwrap();
+        let options = AllocationRequest::parse(text).unwrap();
         let joined_args = |host: Host| match host.reach {
             Reach::Slurm(node) => node.words.join(" "),
             other => panic!("{other:?}"),
@@ -228,7 +228,7 @@ mod tests {
     fn every_spelling_of_no_time_limit_is_accepted() {
         for text in ["-t 0", "-t 0:00:00", "-t UNLIMITED", "--time=infinite", "--time=-1"] {
             assert_eq!(
-                (args_per_job(text), Asked::parse(text).unwrap().node.time),
+                (args_per_job(text), AllocationRequest::parse(text).unwrap().node.time),
                 (vec!["--time=0".to_owned()], None)
             );
         }
@@ -255,7 +255,7 @@ mod tests {
             ("-t soon", "expected a time such as 1h"),
             ("-p 'a", "unclosed quote"),
         ] {
-            let error = Asked::parse(text).unwrap_err();
+            let error = AllocationRequest::parse(text).unwrap_err();
             assert!(error.contains(expected), "{text}: {error}");
         }
     }
@@ -288,7 +288,7 @@ mod tests {
     proptest! {
         #[test]
         fn arbitrary_options_do_not_panic(text in "(-[a-zA-Z]{1,2}=?|--[a-z-]{0,9}|[0-9:'\"-]{0,9}| ){0,12}|.*") {
-            let _ = Asked::parse(&text).map(|options| options.hosts(&Host::new("a", Reach::Local), 2));
+            let _ = AllocationRequest::parse(&text).map(|options| options.hosts(&Host::new("a", Reach::Local), 2));
             let _ = time(&text);
         }
     }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use titan_proto::command::GPU_RESOURCE;
 
-use super::slurm::{self, Asked, MOST_NODES, SlurmNode};
+use super::slurm::{self, AllocationRequest, MAX_NODES, SlurmNode};
 use crate::ValueError;
 use crate::ranges::{self, RangeError};
 use crate::text::shorten;
@@ -48,20 +48,20 @@ pub enum SrunErrorKind {
     InvalidNodeList { item: String, source: RangeError },
 }
 
-/// Parses shell-quoted `srun` options into an allocation request ([`Asked`]).
+/// Parses shell-quoted `srun` options into an [`AllocationRequest`].
 ///
 /// The arguments to pass on to `srun` are collected in [`SlurmNode::words`].
-pub fn parse_srun_options(text: &str) -> Result<Asked, SrunError> {
+pub fn parse_srun_options(text: &str) -> Result<AllocationRequest, SrunError> {
     let args = shlex::split(text).ok_or(SrunErrorKind::UnclosedQuote)?;
     let node = SlurmNode {
         pool: slurm::NAME.to_owned(),
         words: Vec::new(),
         time: None,
-        idle: slurm::IDLE,
+        idle: slurm::DEFAULT_IDLE_TIMEOUT,
         cores: None,
         node: None,
     };
-    let mut options = Asked { node, nodes: None, resources: BTreeMap::new() };
+    let mut options = AllocationRequest { node, nodes: None, resources: BTreeMap::new() };
     let mut args = args.into_iter().peekable();
     while let Some(arg) = args.next() {
         if !arg.starts_with('-') {
@@ -112,7 +112,7 @@ pub fn parse_srun_options(text: &str) -> Result<Asked, SrunError> {
             "-G" | "--gpus" | "--gpus-per-node" | "--gpus-per-task" => {
                 let text = take_value()?;
                 options.resources.insert(GPU_RESOURCE.to_owned(), parse_gpu_request(&text).1);
-                // `--gpus` is a total, which `Asked::hosts` later divides among the nodes.
+                // `--gpus` is a total, which `AllocationRequest::hosts` later divides among the nodes.
                 let option = if name.starts_with("--gpus-") { "--gpus-per-node" } else { "--gpus" };
                 options.node.words.push(format!("{option}={text}"));
             }
@@ -152,7 +152,7 @@ pub(super) fn listed_nodes(node: &SlurmNode) -> Result<Vec<String>, SrunErrorKin
     let mut nodes = Vec::new();
     for item in node.option_value("--nodelist=").filter(|list| !list.contains('/')).into_iter().flat_map(ranges::split)
     {
-        let max_additional_nodes = (MOST_NODES as usize).saturating_sub(nodes.len());
+        let max_additional_nodes = (MAX_NODES as usize).saturating_sub(nodes.len());
         let item_nodes = ranges::expand(item, max_additional_nodes);
         nodes.extend(item_nodes.map_err(|source| SrunErrorKind::InvalidNodeList { item: shorten(item), source })?);
     }
@@ -178,8 +178,8 @@ fn split_option(arg: &str) -> (String, Option<String>) {
 }
 
 fn parse_count(option: &str, text: &str) -> Result<u32, SrunError> {
-    text.parse().ok().filter(|count| (1..=MOST_NODES).contains(count)).ok_or_else(|| {
+    text.parse().ok().filter(|count| (1..=MAX_NODES).contains(count)).ok_or_else(|| {
         let kind = SrunErrorKind::InvalidCount { option: option.to_owned(), value: shorten(text) };
-        SrunError::new(kind, format!("expected a number from 1 to {MOST_NODES}"))
+        SrunError::new(kind, format!("expected a number from 1 to {MAX_NODES}"))
     })
 }

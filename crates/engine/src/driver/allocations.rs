@@ -248,7 +248,7 @@ mod tests {
     use titan_proto::time::Timestamp;
 
     use super::*;
-    use titan_config::cluster::slurm::Asked;
+    use titan_config::cluster::slurm::AllocationRequest;
 
     const REJECTED: bool = true;
     const NOT_REJECTED: bool = false;
@@ -256,7 +256,7 @@ mod tests {
     fn slurm_pool(node_count: u32) -> (AllocationPools, Vec<watch::Sender<HostDemand>>) {
         let mut allocations = AllocationPools::default();
         let template = Host::new("slurm", Reach::Local);
-        let hosts = Asked::parse("-c 2").unwrap().hosts(&template, node_count);
+        let hosts = AllocationRequest::parse("-c 2").unwrap().hosts(&template, node_count);
         let demands = hosts.iter().zip(0..).map(|(host, id)| allocations.add(HostId(id), host).unwrap()).collect();
         (allocations, demands)
     }

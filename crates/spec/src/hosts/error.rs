@@ -3,7 +3,7 @@
 use std::io;
 
 use titan_config::cluster::destination::DestinationError;
-use titan_config::cluster::slots::MOST_SLOTS;
+use titan_config::cluster::slots::MAX_SLOTS;
 use titan_config::ranges::RangeError;
 use titan_config::toml_file::ConfigError;
 use titan_config::{Diagnostic, PodError, SrunError};
@@ -71,7 +71,7 @@ pub enum HostListError {
     /// `list_item` is how the host is written in a list: its name, or `:` for the local machine.
     #[error(" lists '{name}' twice (hint: to run N concurrent tasks on this host, use N/{list_item})")]
     Duplicate { name: String, list_item: String },
-    #[error(": '{item}' has an invalid number of slots (hint: use SLOTS/HOST with SLOTS from 1 to {MOST_SLOTS})")]
+    #[error(": '{item}' has an invalid number of slots (hint: use SLOTS/HOST with SLOTS from 1 to {MAX_SLOTS})")]
     InvalidSlots { item: String },
     #[error(": '{item}' {source}")]
     InvalidRange { item: String, source: RangeError },

@@ -7,7 +7,7 @@
 use std::collections::HashSet;
 
 use titan_config::cluster::destination::{Destination, DestinationError};
-use titan_config::cluster::slots::{Jobs, MOST_SLOTS};
+use titan_config::cluster::slots::{Jobs, MAX_SLOTS};
 use titan_config::cluster::{Host, LOCAL_NAME, Reach};
 use titan_config::ranges;
 use titan_config::suggest::closest_match;
@@ -83,7 +83,7 @@ fn parse_item(item: &str) -> Result<HostListItem, HostListError> {
     let item_text = || shorten(item);
     let (slots, host) = match item.split_once('/') {
         Some((digits, host)) if digits.bytes().all(|digit| digit.is_ascii_digit()) => {
-            let slots = digits.parse().ok().filter(|slots| (1..=MOST_SLOTS).contains(slots));
+            let slots = digits.parse().ok().filter(|slots| (1..=MAX_SLOTS).contains(slots));
             (Some(slots.ok_or_else(|| HostListError::InvalidSlots { item: item_text() })?), host)
         }
         _ => (None, item),

@@ -4,7 +4,7 @@ use std::env;
 use std::process::{Command, Stdio};
 
 use titan_config::cluster::slots::Jobs;
-use titan_config::cluster::slurm::{Asked, NAME};
+use titan_config::cluster::slurm::{AllocationRequest, NAME};
 use titan_config::cluster::{Host, Reach};
 use titan_config::parse_srun_options;
 use titan_config::text::printable;
@@ -28,7 +28,7 @@ pub(super) fn node_hosts(srun_args: Option<&str>, jobs: Option<Jobs>) -> Result<
 }
 
 /// Returns the host for one node of the current allocation.
-fn host_for_allocated_node(options: &Asked, base_host: &Host, node_name: String) -> Host {
+fn host_for_allocated_node(options: &AllocationRequest, base_host: &Host, node_name: String) -> Host {
     let mut host = options.hosts(&Host { name: node_name.clone(), ..base_host.clone() }, 1).remove(0);
     if let Reach::Slurm(slurm_node) = &mut host.reach {
         slurm_node.node = Some(node_name);
