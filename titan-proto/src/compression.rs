@@ -71,7 +71,7 @@ impl CompressionPolicy {
         }
     }
 
-    pub(crate) fn should_attempt(&mut self, now: Timestamp, write_bytes: usize, link_bytes_per_s: Option<f64>) -> bool {
+    pub(crate) fn poll_attempt(&mut self, now: Timestamp, write_bytes: usize, link_bytes_per_s: Option<f64>) -> bool {
         let is_slow = link_bytes_per_s.is_some_and(|bytes_per_s| bytes_per_s < SLOW_LINK_BYTES_PER_S as f64);
         let is_saturated = self.saturated_until.since(now) > MIN_SATURATION_LIFETIME;
         if !is_slow || !is_saturated || !(MIN_INPUT_BYTES..=MAX_INFLATED_BYTES).contains(&write_bytes) {

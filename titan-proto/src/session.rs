@@ -11,7 +11,7 @@
 //! output. Control frames take priority over bulk frames. Bulk frames are small, and the [`Pacer`] decides when they
 //! are sent.
 //!
-//! The caller may [compress](frame::compress) each write for which [`Session::should_compress`] returns true.
+//! The caller may [compress](frame::compress) each write for which [`Session::poll_compression`] returns true.
 //!
 //! A heartbeat is an empty control frame. It is acknowledged like any other frame, so the sender learns when the peer
 //! was last alive.
@@ -174,11 +174,11 @@ impl Session {
 
     /// Returns true if the bytes that [`Session::poll_transmit`] has just returned should be compressed. The caller
     /// must then call [`Session::on_compressed`] before it polls again.
-    pub fn should_compress(&mut self, now: Timestamp) -> bool {
+    pub fn poll_compression(&mut self, now: Timestamp) -> bool {
         let (_, write_bytes) = self.last_write;
         let link_bytes_per_s = self.pacer.bytes_per_s();
         let Some(policy) = &mut self.compression else { return false };
-        policy.should_attempt(now, write_bytes, link_bytes_per_s)
+        policy.poll_attempt(now, write_bytes, link_bytes_per_s)
     }
 
     /// Records the length of the last write after compression.

@@ -92,7 +92,7 @@ impl StreamPump {
             if to_link.is_empty()
                 && let Some(mut frames) = session.poll_transmit(now())
             {
-                if session.should_compress(now()) {
+                if session.poll_compression(now()) {
                     frames = run_blocking(&*transport, || compress(frames)).await?;
                     session.on_compressed(now(), frames.len());
                 }

@@ -215,7 +215,7 @@ impl Simulation {
                 }
                 return;
             };
-            if endpoint.session.should_compress(local_now) {
+            if endpoint.session.poll_compression(local_now) {
                 endpoint.is_compressing = true;
                 endpoint.stats.compressor_bytes += wire.len();
                 let finished_at = self.now + transfer_time(wire.len(), COMPRESSOR_BYTES_PER_S);

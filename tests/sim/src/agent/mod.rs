@@ -294,7 +294,7 @@ impl SimAgent {
         let connection = self.connection.as_mut().filter(needs_refill)?;
         self.streams.replay(&mut self.session);
         if let Some(mut bytes) = self.session.poll_transmit(now) {
-            if self.session.should_compress(now) {
+            if self.session.poll_compression(now) {
                 bytes = titan_proto::frame::compress(bytes);
                 self.session.on_compressed(now, bytes.len());
             }

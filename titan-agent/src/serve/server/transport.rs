@@ -129,7 +129,7 @@ impl AgentServer {
         let (Some(bytes), Some(connection)) = (bytes, &mut self.connection) else {
             return Some(self.session.next_deadline());
         };
-        let should_compress = self.session.should_compress(now);
+        let should_compress = self.session.poll_compression(now);
         connection.write(if should_compress { PendingWrite::Compressible(bytes) } else { PendingWrite::Plain(bytes) });
         // If no control message remains queued, this write includes the `Started` messages of all waiting attempts.
         if self.session.is_control_flushed() {

@@ -86,7 +86,7 @@ impl AgentConnection {
         let now = self.now();
         let session = &mut self.worker_session.session;
         let Some(frames) = session.poll_transmit(now) else { return Vec::new() };
-        if !session.should_compress(now) {
+        if !session.poll_compression(now) {
             return frames;
         }
         let compressed = run_blocking(&*self.system, || titan_proto::frame::compress(frames));
