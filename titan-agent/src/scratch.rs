@@ -252,7 +252,7 @@ impl ScratchDirs {
             if private_dir::is_private(scratch_dir) {
                 retain_unfinished(scratch_dir, &parents, &self.evictor);
             }
-            for parent in parents.iter() {
+            for parent in &parents {
                 force_remove(parent);
             }
             force_remove(scratch_dir);

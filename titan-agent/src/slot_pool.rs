@@ -417,7 +417,7 @@ mod tests {
     fn surplus_threads_exit_when_idle() {
         let pool = new_pool(2);
         let running = [1, 2].map(|number| submit_blocking(&pool, number));
-        for (_, started_rx) in running.iter() {
+        for (_, started_rx) in &running {
             assert!(started_rx.recv().unwrap() > 0);
         }
         pool.set_max_threads(1);
@@ -427,7 +427,7 @@ mod tests {
         }
         pool.set_max_threads(2);
         let second_round = [3, 4].map(|number| submit_blocking(&pool, number));
-        for (_, started_rx) in second_round.iter() {
+        for (_, started_rx) in &second_round {
             assert!(started_rx.recv().unwrap() > 0);
         }
     }

@@ -119,7 +119,7 @@ fn write_any_frame(kind: u8, sequence: u64, ack_sequence: u64, payload_parts: &[
     out.push(kind);
     out.extend_from_slice(&sequence.to_le_bytes());
     out.extend_from_slice(&ack_sequence.to_le_bytes());
-    for part in payload_parts.iter() {
+    for part in payload_parts {
         out.extend_from_slice(part);
     }
     let checksum = crc32fast::hash(&out[start + PREFIX_BYTES..]);

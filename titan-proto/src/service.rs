@@ -95,7 +95,7 @@ impl fmt::Display for ServiceEndpoint {
             [] | [_] => f.write_str(&self.format_address(None).unwrap_or_default()),
             ports => {
                 write!(f, "{}", self.address)?;
-                for (name, number) in ports.iter() {
+                for (name, number) in ports {
                     write!(f, " {name}={number}")?;
                 }
                 Ok(())

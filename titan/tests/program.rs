@@ -156,7 +156,7 @@ fn warnings_report_problems_with_task_files(dir: &Path) {
     let run_for_warnings = |command: Command, values: &[&'static str]| {
         let mut tasks = command.start(&Cluster::local()).unwrap();
         assert_eq!(tasks.warnings().unwrap(), [""; 0]);
-        for value in values.iter() {
+        for value in values {
             tasks.add(*value);
         }
         assert!(tasks.by_ref().all(|task| task.unwrap().is_completed));

@@ -136,7 +136,7 @@ impl Bench {
                     BenchSection::Tasks => tasks::measure(&mut self)?,
                     BenchSection::Array => array::measure(&mut self)?,
                     BenchSection::Hosts => {
-                        for hosts in hosts.iter() {
+                        if let Some(hosts) = &hosts {
                             hosts::measure(&mut self, hosts)?;
                         }
                     }

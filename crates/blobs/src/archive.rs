@@ -181,7 +181,7 @@ pub fn pack_all(root: &Path, write: &mut dyn FnMut(Vec<u8>) -> io::Result<()>) -
     let mut paths = BTreeSet::new();
     list_recursive(root, b"", &mut paths)?;
     let mut sink = |channel, bytes: &[u8]| write([&encode_header(channel, bytes.len() as u32)[..], bytes].concat());
-    for rel_path in paths.iter() {
+    for rel_path in &paths {
         pack_entry(root, rel_path, ContentSource::Inline, None, &mut sink)?;
     }
     Ok(())
@@ -281,7 +281,7 @@ impl ArchiveUnpacker {
             }
             (CaptureChannel::Content, _) => Err(io::Error::other("the archive has more data than its files")),
             (CaptureChannel::Entry, _) => {
-                for entry in self.decoder.push(bytes).map_err(io::Error::other)?.iter() {
+                for entry in &self.decoder.push(bytes).map_err(io::Error::other)? {
                     self.finish()?;
                     self.create_entry(entry).map_err(|error| error_with_path(&entry.path, &error))?;
                 }

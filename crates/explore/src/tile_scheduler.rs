@@ -162,7 +162,7 @@ impl TileScheduler {
             IterationBuffer::decode(&bytes, request.key.level.tile_samples, request.max_iterations)
                 .ok_or(TileError::Invalid)
         });
-        for (view_id, requests) in self.pending.iter_mut() {
+        for (view_id, requests) in &mut self.pending {
             let old_len = requests.len();
             requests.retain(|other| !other.is_same_tile(&request));
             if let Err(error) = iteration_counts.as_ref()

@@ -69,7 +69,7 @@ impl TempFileRegistry {
     pub fn remove_all(&self) {
         let mut state = lock(&self.0);
         state.is_closed = true;
-        for path in state.paths.iter() {
+        for path in &state.paths {
             remove_path(path);
         }
     }

@@ -26,7 +26,7 @@ pub(super) fn compress(params: &ImageParams, layout: TileLayout, result: &mut Ve
         result.extend((band.deflated.len() as u32).to_le_bytes());
         result.extend(band.checksum().to_le_bytes());
     }
-    for band in bands.iter() {
+    for band in &bands {
         result.extend(&band.deflated);
     }
 }

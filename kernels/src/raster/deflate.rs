@@ -303,7 +303,7 @@ mod tests {
     fn compress(blocks: &[&[u8]]) -> Vec<u8> {
         let mut out = Vec::new();
         let mut writer = SegmentWriter::new(&mut out);
-        for block in blocks.iter() {
+        for block in blocks {
             writer.write_block(block);
         }
         writer.finish();

@@ -51,7 +51,7 @@ impl FieldFiles {
     /// Writes `values` to the `.npy` file as numbers, and to the PNG file as the colors of `scale`.
     fn write(mut self, size: Size, values: &[f64], scale: ColorScale) -> io::Result<()> {
         npy::write_header(&mut self.npy_file, ElementType::F64, size)?;
-        for value in values.iter() {
+        for value in values {
             self.npy_file.write_all(&value.to_le_bytes())?;
         }
         self.npy_file.flush()?;

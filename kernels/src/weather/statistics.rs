@@ -47,7 +47,7 @@ impl RunningStatistics {
         }
         let count = f64::from(self.field_count);
         // Convert the sums to standard deviations in place.
-        for sum in self.squared_deviations.iter_mut() {
+        for sum in &mut self.squared_deviations {
             *sum = (*sum / count).sqrt();
         }
         (self.mean, self.squared_deviations)

@@ -92,7 +92,7 @@ async fn inject_on_machine(world: Arc<SimWorld>, fault: SimFault, machine: Machi
             // The supervisor restarts the daemon, except in the 20% of cases that model a killed supervisor.
             sleep(duration.min(RESTART_DELAY)).await;
             if world.is_up(machine) && world.boot_id(machine) == boot_id && world.fork_rng().percent_chance(80) {
-                for killed_daemon in daemons.iter() {
+                for killed_daemon in &daemons {
                     ensure_daemon(&world, machine, &killed_daemon.name);
                 }
             }

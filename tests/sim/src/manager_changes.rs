@@ -67,7 +67,7 @@ async fn apply(world: &Arc<SimWorld>, user: &Arc<SimUser>, kind: PlannedChangeKi
             world.oracle.record_disruption(RESTART_DELAY);
             kill(|| world.processes(leader, |role| matches!(role, ProcessRole::Daemon(_)))).await;
             sleep(RESTART_DELAY).await;
-            for killed_daemon in daemons.iter() {
+            for killed_daemon in &daemons {
                 ensure_daemon(world, leader, &killed_daemon.name);
             }
         }

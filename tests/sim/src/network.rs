@@ -135,7 +135,7 @@ impl SimNetwork {
     /// Blocks all traffic on `routes` until [`Self::unblock`] is called. No data is lost, as with TCP retransmission.
     pub(crate) fn block(&self, routes: &[Route]) {
         let mut state = lock(&self.0);
-        for route in routes.iter() {
+        for route in routes {
             *state.blocked_routes.entry(*route).or_default() += 1;
         }
         state.update_blocked_pipes();
@@ -143,7 +143,7 @@ impl SimNetwork {
 
     pub(crate) fn unblock(&self, routes: &[Route]) {
         let mut state = lock(&self.0);
-        for route in routes.iter() {
+        for route in routes {
             *state.blocked_routes.entry(*route).or_default() -= 1;
         }
         state.blocked_routes.retain(|_, count| *count > 0);

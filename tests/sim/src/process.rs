@@ -131,7 +131,7 @@ pub(crate) async fn kill(select_processes: impl FnOnce() -> Vec<Arc<SimProcess>>
     }
     wait_until_idle().await;
     drop(hidden_disk);
-    for process in processes.iter() {
+    for process in &processes {
         process.abort();
     }
 }

@@ -94,10 +94,10 @@ impl BuildCacheChanges<'_> {
     /// Writes the changes to `sink` as archive records: a marker for the cache, the deletions, then the written paths.
     pub(crate) fn pack(&self, task_dir: &Path, cache_root: &[u8], sink: RecordSink<'_>) -> io::Result<()> {
         archive::pack_annotation(&FileEntry::cache_annotation(cache_root), sink)?;
-        for &input in self.deleted_inputs.iter() {
+        for &input in &self.deleted_inputs {
             archive::pack_annotation(&input.clone().into_removal(), sink)?;
         }
-        for change in self.writes.iter() {
+        for change in &self.writes {
             archive::pack_entry(task_dir, &change.path, ContentSource::Inline, None, sink)?;
         }
         Ok(())

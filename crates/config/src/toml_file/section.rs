@@ -296,7 +296,7 @@ impl<'t, 'e> SectionReader<'t, 'e> {
             return None;
         };
         let mut strings = Vec::new();
-        for item in items.iter() {
+        for item in items {
             match to_text(item.get_ref()) {
                 Some(text) => strings.push(Spanned::new(item.span(), text)),
                 None => {
@@ -318,7 +318,7 @@ impl<'t, 'e> SectionReader<'t, 'e> {
             return self.reject_type(key, "a table such as { NAME = \"value\" }", value, "");
         };
         let mut variables = BTreeMap::new();
-        for (name, value) in table.iter() {
+        for (name, value) in table {
             if let Err(reason) = check_env_var_name(name.get_ref()) {
                 self.errors.add(name.span(), format!("'{}' {reason}", shorten(name.get_ref())), "");
             }
@@ -349,7 +349,7 @@ impl<'t, 'e> SectionReader<'t, 'e> {
             return self.reject_type(key, "a table such as { gpu = 2 }", value, "");
         };
         let mut counts = BTreeMap::new();
-        for (name, value) in table.iter() {
+        for (name, value) in table {
             let name_text = name.get_ref();
             if !is_resource_name(name_text) {
                 let message = format!("'{}' is not a valid resource name", shorten(name_text));

@@ -126,7 +126,7 @@ impl ColumnFormat {
             ColumnSeparator::Pattern(regex) => split_at_regex(row, &regex.0),
         };
         if self.trims_cells {
-            for cell in cells.iter_mut() {
+            for cell in &mut cells {
                 trim_in_place(cell);
             }
         }

@@ -296,7 +296,7 @@ fn from_multiple_sources(
         // Pad all rows of a source to the same width, so that the columns of the next source have fixed positions.
         let column_count = header.as_ref().map(|header| header.names().len());
         let column_count = column_count.or(rows.iter().map(Vec::len).max()).unwrap_or(1);
-        for row in rows.iter_mut() {
+        for row in &mut rows {
             row.resize(column_count, Vec::new());
         }
         values_per_combination += column_count;

@@ -265,7 +265,7 @@ impl Committer {
             sync_parent_dirs(staged_files.iter().map(|file| &file.destination))
         };
         commit_staged_files().inspect_err(|_| {
-            for file in staged_files.iter() {
+            for file in &staged_files {
                 self.discard_temp_file(&file.temp_path);
             }
         })?;

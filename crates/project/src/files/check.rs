@@ -143,7 +143,7 @@ impl OutputCheck {
                 Ok(())
             }
             CaptureChannel::Entry => {
-                for entry in self.entry_decoder.push(payload)?.iter() {
+                for entry in &self.entry_decoder.push(payload)? {
                     self.check_entry(entry)?;
                     self.count_toward_limits(entry)?;
                 }

@@ -41,7 +41,7 @@ impl InputChanges {
     /// Marks the stored copies of the edited outputs as outdated, so that successors receive the user's edits instead.
     pub fn accept_edited_outputs(&self, batch_dir: &Path) -> io::Result<()> {
         let version_store = VersionStore::new(batch_dir);
-        for (task, path) in self.edited_outputs.iter() {
+        for (task, path) in &self.edited_outputs {
             version_store.mark_outdated(*task, path)?;
         }
         Ok(())

@@ -20,7 +20,7 @@ async fn commits_resume_within_seconds_after_long_outage() {
         println!("seed {seed}");
         let group = TestGroup::running(3, seed);
         let (leader, _) = group.next_leader().await;
-        for &id in group.ids.iter() {
+        for &id in &group.ids {
             group.isolate(id);
         }
         let isolated_at = Instant::now();

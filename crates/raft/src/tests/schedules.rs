@@ -53,7 +53,7 @@ impl RaftSimulation {
                 }
             }
             11 => {
-                for term in self.terms.iter() {
+                for term in &self.terms {
                     term.leadership.resign(io::Error::other("resigned"));
                 }
             }

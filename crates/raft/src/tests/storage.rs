@@ -91,7 +91,7 @@ async fn replica_starts_withdrawn_on_full_disk() {
     for existing_files in [&[][..], &[LOG_FILE, DATA_FILE]] {
         let mut group = TestGroup::stopped(1, DEFAULT_SEED);
         let id = group.ids[0];
-        for name in existing_files.iter() {
+        for name in existing_files {
             group.disk(id).file(name);
         }
         group.disk(id).fill_after_writes(0);

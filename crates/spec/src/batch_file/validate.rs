@@ -31,7 +31,7 @@ pub(super) fn validate_and_sort(
     errors: &mut ErrorCollector,
 ) -> Vec<JobEntry> {
     let base_dir = anchor.base_dir;
-    for entry in entries.iter_mut() {
+    for entry in &mut entries {
         add_implied_dependencies(entry);
     }
     joins::resolve_columns(&mut entries, errors);
@@ -236,7 +236,7 @@ fn topological_order(entries: &[JobEntry], errors: &mut ErrorCollector) -> Optio
                 report_cycle(entries, first_unsorted, &is_sorted, errors)
             }
         };
-        for job_index in next_jobs.iter() {
+        for job_index in &next_jobs {
             is_sorted[*job_index] = true;
         }
         for dependent in next_jobs.iter().flat_map(|job_index| &dependents[*job_index]).copied() {
@@ -298,7 +298,7 @@ pub(super) fn reorder(entries: Vec<JobEntry>, order: &[usize]) -> Vec<JobEntry> 
     let mut entries: Vec<Option<JobEntry>> = entries.into_iter().map(Some).collect();
     let mut sorted_entries: Vec<JobEntry> = order.iter().filter_map(|job_index| entries[*job_index].take()).collect();
     for JobEntry { job, .. } in &mut sorted_entries {
-        for dependency in job.dependencies.iter_mut() {
+        for dependency in &mut job.dependencies {
             dependency.job = new_ids[dependency.job.0 as usize];
         }
         if let JobValues::Deferred(deferred) = &mut job.values {

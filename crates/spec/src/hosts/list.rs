@@ -36,7 +36,7 @@ pub(super) struct HostListItem {
 /// Parses and concatenates the lists, expanding ranges.
 pub(super) fn parse(lists: &[String]) -> Result<Vec<HostListItem>, HostError> {
     let mut items = Vec::new();
-    for list in lists.iter() {
+    for list in lists {
         parse_into(list, &mut items)?;
     }
     Ok(items)

@@ -63,7 +63,7 @@ fn exact_counts(location: &DeepLocation, offset: ScaledComplex, max_iterations: 
         square
     };
     let sum = |mut sum: FixedPoint, terms: &[(bool, &FixedPoint)]| {
-        for (sign, term) in terms.iter() {
+        for (sign, term) in terms {
             sum.add_or_subtract(term, *sign);
         }
         sum

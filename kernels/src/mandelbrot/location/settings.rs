@@ -17,7 +17,7 @@ impl FileSettings {
     pub(super) fn from_toml(text: &str) -> Result<Self, toml::de::Error> {
         let table = DeTable::parse(text)?;
         let mut settings = Self::default();
-        for (name, value) in table.get_ref().iter() {
+        for (name, value) in table.get_ref() {
             settings.add_flattened(name.get_ref(), value.get_ref());
         }
         Ok(settings)
@@ -27,14 +27,14 @@ impl FileSettings {
     fn add_flattened(&mut self, name: &str, value: &DeValue<'_>) {
         let text = match value {
             DeValue::Table(table) => {
-                for (key, value) in table.iter() {
+                for (key, value) in table {
                     self.add_flattened(&format!("{name}.{}", key.get_ref()), value.get_ref());
                 }
                 return;
             }
             // Array items, such as the entries of a formula list, all share the array's name.
             DeValue::Array(items) => {
-                for item in items.iter() {
+                for item in items {
                     self.add_flattened(name, item.get_ref());
                 }
                 return;

@@ -78,7 +78,7 @@ impl Oracle {
     /// Checks the project's files after the batch has finished.
     pub(crate) fn check_project(&self) {
         let history = lock(&self.history);
-        for (task, delivery) in history.deliveries.iter() {
+        for (task, delivery) in &history.deliveries {
             self.check_output_file(&history, *task, *delivery);
         }
         self.check_rows(&history);

@@ -82,7 +82,7 @@ impl JobPlan {
         if rng.percent_chance(30) {
             self.retries = self.retries.max(1);
             self.retry_wait = Some(rng.millis_between(500, 4_000));
-            for task in self.tasks.iter_mut() {
+            for task in &mut self.tasks {
                 task.failure_count = rng.pick(&[0, 0, 0, 0, 1, 1, 2]);
             }
         }

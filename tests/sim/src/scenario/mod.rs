@@ -341,10 +341,10 @@ impl fmt::Display for SimScenario {
         if let Some(source) = self.row_source {
             writeln!(formatter, "  rows from {source:?}")?;
         }
-        for change in self.manager_changes.iter() {
+        for change in &self.manager_changes {
             writeln!(formatter, "  {change:?}")?;
         }
-        for (offset, step) in self.schedule.iter() {
+        for (offset, step) in &self.schedule {
             writeln!(formatter, "  {:6.3} {step:?}", offset.as_secs_f64())?;
         }
         Ok(())

@@ -227,7 +227,7 @@ fn blobs_that_were_deleted_with_their_store_are_requested_again() {
 fn error_lists_all_unusable_stores() {
     let temp_dir = tempfile::tempdir().unwrap();
     let store_dirs = ["first", "second"].map(|name| temp_dir.path().join(name));
-    for dir in store_dirs.iter() {
+    for dir in &store_dirs {
         std::fs::write(dir, "").unwrap();
     }
     let mut fetcher = TestFetcher { inner: BlobFetcher::new("h".into(), store_dirs.to_vec(), 1), temp_dir };

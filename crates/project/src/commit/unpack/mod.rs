@@ -137,7 +137,7 @@ impl<'a> ResultUnpacker<'a> {
                     file.write_all(payload).map_err(|error| error_with_path(&last_entry.local_path, &error))?;
                 }
                 (CaptureChannel::Entry, ..) => {
-                    for sent_entry in decoder.push(payload).map_err(io::Error::other)?.iter() {
+                    for sent_entry in &decoder.push(payload).map_err(io::Error::other)? {
                         self.process_sent_entry(sent_entry)?;
                     }
                 }

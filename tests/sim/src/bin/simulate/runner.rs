@@ -50,7 +50,7 @@ pub(crate) fn run(seeds: Range<u64>, max_violations: usize) -> ExitCode {
             }
         }
     });
-    for (event, count) in summary.event_counts.iter() {
+    for (event, count) in &summary.event_counts {
         println!("{count:>10}  {event}");
     }
     for (rule, seeds) in &mut summary.violating_seeds {
