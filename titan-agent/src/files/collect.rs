@@ -39,14 +39,17 @@ pub(crate) struct OutputPaths {
 
 impl OutputPaths {
     /// Splits `paths` into those that can be sent and those that must be skipped, such as sockets.
-    pub(crate) fn partition(task_dir: &Path, mut paths: BTreeSet<Vec<u8>>) -> Self {
+    pub(crate) fn partition(task_dir: &Path, paths: BTreeSet<Vec<u8>>) -> Self {
+        let mut sendable_paths = BTreeSet::new();
         let mut skipped = Vec::new();
-        paths.retain(|rel_path| {
-            let Some(source) = find_entry_error(task_dir, rel_path) else { return true };
-            skipped.push(OutputError::Skipped { path: as_path(rel_path).to_owned(), source });
-            false
-        });
-        Self { paths, skipped }
+        for rel_path in paths {
+            if let Some(source) = find_entry_error(task_dir, &rel_path) {
+                skipped.push(OutputError::Skipped { path: as_path(&rel_path).to_owned(), source });
+            } else {
+                sendable_paths.insert(rel_path);
+            }
+        }
+        Self { paths: sendable_paths, skipped }
     }
 }
 

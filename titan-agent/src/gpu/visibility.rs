@@ -93,8 +93,13 @@ fn find_devices(inventory: &GpuInventory, ids: &[String], index_of: fn(&GpuDevic
         }
     }
     let mut identities = BTreeSet::new();
-    gpus.retain(|gpu| identities.insert(gpu.identity.clone()));
-    gpus
+    let mut distinct_gpus = Vec::new();
+    for gpu in gpus {
+        if identities.insert(gpu.identity.clone()) {
+            distinct_gpus.push(gpu);
+        }
+    }
+    distinct_gpus
 }
 
 /// Parses a device list like CUDA does, stopping at the first invalid item, such as `-1` or Slurm's `NoDevFiles`.

@@ -332,8 +332,11 @@ fn compile_patterns(
 ) -> Option<Rc<Gitignore>> {
     let mut builder = GitignoreBuilder::new(directory);
     builder.case_insensitive(case == CaseSensitivity::Insensitive).ok()?;
-    let valid_count = lines.filter(|line| builder.add_line(None, line).is_ok()).count();
-    if valid_count == 0 {
+    let mut has_valid_line = false;
+    for line in lines {
+        has_valid_line |= builder.add_line(None, &line).is_ok();
+    }
+    if !has_valid_line {
         return None;
     }
     builder.build().ok().map(Rc::new)

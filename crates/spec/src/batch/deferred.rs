@@ -267,9 +267,13 @@ impl ArrayDefinition {
 
     /// Like [`Self::select`], without repeated rows.
     pub(crate) fn select_distinct(&self, columns: &[String]) -> Result<AxisValues, RowsError> {
-        let mut rows = self.select(columns)?;
+        let mut rows = Vec::new();
         let mut seen = HashSet::new();
-        rows.retain(|row| seen.insert(row.clone()));
+        for row in self.select(columns)? {
+            if seen.insert(row.clone()) {
+                rows.push(row);
+            }
+        }
         Ok(AxisValues::Table(rows))
     }
 

@@ -20,8 +20,13 @@ pub(super) fn read(files: &[PathBuf], environment: &HostSelectionEnv) -> Result<
         host_lists.extend(parse(&display_path, &text)?);
     }
     let mut seen = HashSet::new();
-    host_lists.retain(|host_list| seen.insert(host_list.clone()));
-    Ok(host_lists)
+    let mut distinct_lists = Vec::new();
+    for host_list in host_lists {
+        if seen.insert(host_list.clone()) {
+            distinct_lists.push(host_list);
+        }
+    }
+    Ok(distinct_lists)
 }
 
 /// Resolves the path of a login file as GNU parallel does.

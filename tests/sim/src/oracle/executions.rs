@@ -265,14 +265,18 @@ impl Oracle {
         let conflicting_execution = match job.kind {
             JobKind::SideEffects => {
                 // Each failure consumes one retry. Each retry request grants another `retries + 1` attempts.
-                let mut retry_budget = 0..job.retries + history.controls.retry_request_count * (job.retries + 1);
+                let retry_budget = job.retries + history.controls.retry_request_count * (job.retries + 1);
                 let needed_more_memory = |execution: &ExecutionRecord| {
                     execution.exit == Some(CommandExit::OutOfMemory)
                         && execution.start.memory_bytes() < start.memory_bytes()
                 };
                 executions_not_lost
                     .filter(|execution| !needed_more_memory(execution))
-                    .find(|execution| execution.exit != Some(CommandExit::Failure) || retry_budget.next().is_none())
+                    .enumerate()
+                    .find(|(index, execution)| {
+                        execution.exit != Some(CommandExit::Failure) || *index >= retry_budget as usize
+                    })
+                    .map(|(_, execution)| execution)
             }
             // Titan may rerun these tasks speculatively, or as soon as their host stops responding.
             JobKind::Idempotent => None,
