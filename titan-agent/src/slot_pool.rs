@@ -124,8 +124,9 @@ impl SlotPool {
     /// Removes an attempt from the queue. Returns false if it was not queued, for example because it has started.
     pub(crate) fn withdraw(&self, attempt: AttemptId) -> bool {
         let mut state = lock(&self.shared.state);
-        let index = state.queue.iter().position(|(queued_attempt, _)| *queued_attempt == attempt);
-        let Some(index) = index else { return false };
+        let Some(index) = state.queue.iter().position(|(queued_attempt, _)| *queued_attempt == attempt) else {
+            return false;
+        };
         state.queue.remove(index);
         true
     }

@@ -173,7 +173,8 @@ impl Session {
     }
 
     /// Returns true if the bytes that [`Session::poll_transmit`] has just returned should be compressed. The caller
-    /// must then call [`Session::on_compressed`] before it polls again.
+    /// must then call [`Session::on_compressed`] before it polls again. Each call counts toward the delay
+    /// between attempts to compress.
     pub fn poll_compression(&mut self, now: Timestamp) -> bool {
         let (_, write_bytes) = self.last_write;
         let link_bytes_per_s = self.pacer.bytes_per_s();

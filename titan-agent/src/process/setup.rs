@@ -157,7 +157,7 @@ fn run_script(
     }
     let status = process.wait().map_err(to_start_error)?.status;
     let script_name = script_path.to_string_lossy().into_owned();
-    for path in &[script_path, env_dump_path, stderr_path] {
+    for path in [script_path, env_dump_path, stderr_path] {
         let _ = fs::remove_file(path);
     }
     if let Some(outcome) = abort_outcome {

@@ -126,7 +126,7 @@ impl AgentSocket {
     }
 
     fn remove_files(&self) {
-        for extension in &FILE_EXTENSIONS {
+        for extension in FILE_EXTENSIONS {
             let _ = fs::remove_file(self.path(extension));
         }
     }

@@ -282,8 +282,8 @@ pub fn has_process_with_args(args: &[&str]) -> bool {
     let uid = rustix::process::geteuid().as_raw();
     let is_other_process = |entry: &std::fs::DirEntry| {
         let pid: Option<u32> = entry.file_name().to_str().and_then(|name| name.parse().ok());
-        let is_other_process = pid.is_some_and(|pid| pid != std::process::id());
-        is_other_process && entry.metadata().is_ok_and(|metadata| metadata.uid() == uid)
+        let has_other_pid = pid.is_some_and(|pid| pid != std::process::id());
+        has_other_pid && entry.metadata().is_ok_and(|metadata| metadata.uid() == uid)
     };
     // A process that exits during the scan cannot be read, and does not count.
     let processes = std::fs::read_dir("/proc").into_iter().flatten().flatten().filter(is_other_process);

@@ -200,10 +200,10 @@ proptest! {
         let len = all_digits.len();
         let mut columns = vec![0; 2 * len - 1];
         for i in 0..len {
-                for j in 0..len {
-                    columns[i + j] += all_digits[i] * all_digits[j];
-                }
+            for j in 0..len {
+                columns[i + j] += all_digits[i] * all_digits[j];
             }
+        }
         for i in (1..columns.len()).rev() {
             (columns[i - 1], columns[i]) = (columns[i - 1] + columns[i] / 10, columns[i] % 10);
         }

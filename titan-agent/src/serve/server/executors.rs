@@ -58,7 +58,7 @@ impl Executors {
     pub(super) fn set_slots(&mut self, slots: u32) {
         self.slots = slots;
         fd_limit::raise_for_tasks(slots.into(), FDS_PER_ATTEMPT);
-        for pool in &self.slot_pools() {
+        for pool in self.slot_pools() {
             pool.set_max_threads(slots);
         }
         self.commands.workers.set_slots(slots);
@@ -77,7 +77,7 @@ impl Executors {
         let shortage = self.slot_pools().iter().find_map(|pool| pool.take_shortage());
         let fds_per_task = self.commands.has_jobs().then_some(FDS_PER_ATTEMPT);
         let (capacity, reason) = self.capacity_estimator.estimate(self.slots, fds_per_task, running_tasks, shortage);
-        for pool in &self.slot_pools() {
+        for pool in self.slot_pools() {
             pool.set_max_threads(capacity);
         }
         (capacity, reason)
@@ -85,7 +85,7 @@ impl Executors {
 
     /// Sets the system uptime after which no attempt starts.
     pub(super) fn set_start_deadline(&self, deadline: Option<Duration>) {
-        for pool in &self.slot_pools() {
+        for pool in self.slot_pools() {
             pool.set_start_deadline(deadline);
         }
         self.commands.service_pool.set_start_deadline(deadline);

@@ -163,8 +163,8 @@ impl PythonDependencies {
     fn read_from_dir(project_root: &Path, dependency_dir: &Path) -> Result<Self, Error> {
         let pyproject = read_toml(&dependency_dir.join(PYPROJECT_TOML))?;
         let has_file = |name: &str| dependency_dir.join(name).is_file();
-        let workspace =
-            if has_file(PYPROJECT_TOML) { pyproject::find_workspace(dependency_dir) } else { None }.unwrap_or_default();
+        let workspace = if has_file(PYPROJECT_TOML) { pyproject::find_workspace(dependency_dir) } else { None };
+        let workspace = workspace.unwrap_or_default();
         // A `uv.lock` in a parent workspace overrides these files; see `has_uv_lock` below.
         let input_files_in_dir = if has_file(UV_LOCK) && has_file(PYPROJECT_TOML) {
             vec![UV_LOCK]
