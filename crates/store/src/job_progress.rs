@@ -13,6 +13,8 @@ use crate::naming::TaskNaming;
 
 /// Maximum number of jobs in a status, which is written every second.
 const MAX_LISTED_JOBS: usize = 1_000;
+/// Maximum number of lines that a terminal shows for the jobs.
+const MAX_LINES: usize = 15;
 /// Maximum number of jobs that a line names as awaited.
 const MAX_NAMED_JOBS: usize = 3;
 /// Maximum width of a job's name.
@@ -189,7 +191,7 @@ impl JobList {
 
     /// Formats [`Self::rows`] as aligned lines. `bar` returns what stands between a job's name and its counts.
     pub fn lines_with(&self, max_lines: usize, bar: &dyn Fn(&JobProgress) -> String) -> Vec<String> {
-        let rows = self.rows(max_lines);
+        let rows = self.rows(max_lines.min(MAX_LINES));
         let name = |job: &JobProgress| truncate_to_width(&printable(&job.name), MAX_NAME_COLUMNS);
         let name_width = rows.iter().map(|job| display_width(&name(job))).max().unwrap_or(0);
         let fraction_width = rows.iter().map(|job| job.fraction().len()).max().unwrap_or(0);
@@ -202,7 +204,6 @@ impl JobList {
 
     /// Returns the lines of a status or a summary.
     pub fn lines(&self) -> Vec<String> {
-        const MAX_LINES: usize = 20;
         self.lines_with(MAX_LINES, &|_| String::new())
     }
 

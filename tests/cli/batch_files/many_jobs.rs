@@ -91,7 +91,8 @@ fn batch_with_many_jobs_has_short_status_and_resumes() {
     let mut process = TestProcess::spawn(&mut env.titan_command("batch -v b.toml"));
     process.wait_for_stderr("task first started");
     wait_until(WAIT_TIMEOUT, "the status explains why jobs are waiting", || {
-        env.run_titan("status").stdout_text().contains("part0 is waiting for first")
+        let status = env.run_titan("status").stdout_text();
+        status.lines().any(|line| line.starts_with("  part0 ") && line.ends_with(" 0/1 done, 1 waiting for first"))
     });
     let status = env.run_titan("status").stdout_text();
     assert!(status.lines().count() < 20, "{status}");

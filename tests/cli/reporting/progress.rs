@@ -259,7 +259,7 @@ fn progress_bars_clear_before_json_is_printed() {
     let raw_output = terminal.raw_output();
     let (_, after_json_start) = raw_output.split_once('{').unwrap();
     assert!(
-        !after_json_start.contains("running"),
+        !after_json_start.contains(" running"),
         "a progress bar was drawn after the JSON started: {after_json_start:?}"
     );
 }

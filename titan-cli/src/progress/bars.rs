@@ -26,8 +26,6 @@ const RESERVED_LINES: usize = 6;
 /// Maximum width of the name of the batch, and of a host.
 const MAX_NAME_COLUMNS: usize = 24;
 const JOB_BAR_COLUMNS: u64 = 10;
-/// Maximum number of lines for jobs, so that the messages above them stay visible.
-const MAX_JOB_LINES: usize = 15;
 
 pub(crate) struct BarRenderer {
     multi_progress: MultiProgress,
@@ -168,7 +166,7 @@ impl Renderer for BarRenderer {
         self.total_bar.set_message(status_line.clone());
         // The hosts can claim half of the lines, and get any that the jobs leave.
         let max_job_lines = self.max_lines - hosts.len().min(self.max_lines.div_ceil(2));
-        let mut lines = jobs.lines_with(max_job_lines.min(MAX_JOB_LINES), &format_job_bar);
+        let mut lines = jobs.lines_with(max_job_lines, &format_job_bar);
         lines.extend(format_host_lines(hosts, self.max_lines - lines.len()));
         self.set_lines(lines);
         self.restore();
@@ -297,7 +295,7 @@ mod tests {
             ProgressSnapshot { status_line: format_status_line(&tally, &counts), counts, jobs, hosts: hosts.collect() };
         for _ in 0..3 {
             renderer.tick(&snapshot);
-            renderer.total_bar.tick();
+            renderer.total_bar.force_draw();
         }
         renderer
     }

@@ -66,6 +66,7 @@ impl HostTracker {
                 self.update(*host, |state| state.trouble = Some(reason.clone()));
             }
             Notification::HostJoined { host, .. } => self.update(*host, |state| state.trouble = None),
+            Notification::Manager(report) if report.reused_task().is_some() => {}
             Notification::Manager(ManagerReport::Completed { host, run_time, .. }) => self.update(*host, |state| {
                 state.completed += 1;
                 state.computed += *run_time;

@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use titan_proto::id::{AttemptId, JobId, TaskId};
 
 use super::entry::{JournalEntry, TimelineEvent};
+use crate::control::ControlCommand;
 use crate::effect::{ManagerRecord, TaskOutcome, WasteReason};
 use crate::event::HostId;
 use crate::status::TaskLifecycle;
@@ -70,7 +71,12 @@ impl BatchCounters {
             JournalEntry::TaskSigned { task, .. } => {
                 self.reusing_tasks.remove(&task);
             }
-            JournalEntry::Reopened { task } => self.forget_reuse(task),
+            JournalEntry::Reopened { task } => self.reopen(task),
+            JournalEntry::ManagerStarted { should_retry_failed: true, .. } => {
+                for task in Vec::from_iter(self.retries.keys().copied()) {
+                    self.count_requested_retry(task);
+                }
+            }
             _ => {}
         }
     }
@@ -85,6 +91,11 @@ impl BatchCounters {
                 self.count_failure(task, attempt, host, /* is_retry */ true);
             }
             ManagerRecord::TaskFinished { ref outcome, .. } => self.count_outcome(outcome),
+            ManagerRecord::Control { control: ControlCommand::Retry(ref tasks), .. } => {
+                for task in tasks {
+                    self.count_requested_retry(*task);
+                }
+            }
             ManagerRecord::HostFault { host } => self.hosts.entry(host).or_default().faults += 1,
             _ => {}
         }
@@ -101,9 +112,7 @@ impl BatchCounters {
             }
             None => {}
         }
-        if self.retries.remove(&task) == Some(Retry::Abandoned) {
-            self.retry_count += 1;
-        }
+        self.retries.remove(&task);
     }
 
     fn count_failure(&mut self, task: TaskId, attempt: AttemptId, host: HostId, is_retry: bool) {
@@ -155,7 +164,14 @@ impl BatchCounters {
         }
     }
 
-    fn forget_reuse(&mut self, task: TaskId) {
+    fn count_requested_retry(&mut self, task: TaskId) {
+        if self.retries.get(&task) == Some(&Retry::Abandoned) {
+            self.expect_retry(task);
+        }
+    }
+
+    fn reopen(&mut self, task: TaskId) {
+        self.count_requested_retry(task);
         self.reusing_tasks.remove(&task);
         if self.reused_tasks.remove(&task) {
             self.reused_counts.entry(task.job).and_modify(|count| *count -= 1);
@@ -240,12 +256,16 @@ mod tests {
     }
 
     #[test]
-    fn last_attempt_of_failed_task_counts_only_once_the_task_runs_again() {
+    fn last_attempt_of_failed_task_counts_only_once_the_task_is_reopened() {
         let mut entries = vec![assigned(1), failed(1, true), assigned(2), failed(2, true)];
         entries.push(finished(TaskLifecycle::Failed, Some(2)));
         assert_eq!(count(&entries), [1, 0, 2, 0]);
         assert_eq!(count(&[&entries[..], &entries[..4]].concat()), [1, 0, 2, 0], "repeated records change nothing");
-        entries.extend([assigned(3), finished(TaskLifecycle::Completed, Some(3))]);
+        entries.extend([
+            JournalEntry::Reopened { task: TASK },
+            assigned(3),
+            finished(TaskLifecycle::Completed, Some(3)),
+        ]);
         assert_eq!(count(&entries), [2, 1, 2, 0]);
     }
 
