@@ -12,8 +12,8 @@ use std::time::{Duration, SystemTime};
 
 use serde::{Deserialize, Serialize};
 
-use crate::codec;
 use crate::id::{AttemptId, JobId};
+use crate::{codec, length_prefix};
 pub use pattern::{OutputPattern, escape_glob, has_glob, unescape_glob};
 
 /// Maximum number of bytes that an agent can fetch from a blob (see [`BlobId`]) in one request.
@@ -335,10 +335,10 @@ impl FileEntry {
 /// Maximum length of an encoded entry. This is enough for two paths and the other fields.
 const MAX_ENTRY_BYTES: usize = 16 << 10;
 
-/// Encodes an entry, prefixed with its length as a little-endian `u32`. Returns `None` if its paths are too long.
+/// Encodes an entry, prefixed with its length. Returns `None` if its paths are too long.
 pub fn encode_entry(entry: &FileEntry) -> Option<Vec<u8>> {
     let bytes = codec::encode(entry).ok().filter(|bytes| bytes.len() <= MAX_ENTRY_BYTES)?;
-    Some([&(bytes.len() as u32).to_le_bytes()[..], &bytes].concat())
+    Some(length_prefix::add(&bytes))
 }
 
 /// Incrementally decodes a stream of file entries. The stream may arrive in chunks of any size.
@@ -360,15 +360,11 @@ impl FileEntryDecoder {
     pub fn push(&mut self, chunk: &[u8]) -> Result<Vec<FileEntry>, InvalidFileEntry> {
         self.buffer.extend_from_slice(chunk);
         let mut entries = Vec::new();
-        while let Some((length, rest)) = self.buffer.split_first_chunk::<4>() {
-            let length = u32::from_le_bytes(*length) as usize;
-            if length > MAX_ENTRY_BYTES {
-                return Err(InvalidFileEntry);
-            }
-            let Some(entry) = rest.get(..length) else { break };
+        let mut rest = &self.buffer[..];
+        while let Some(entry) = length_prefix::take(&mut rest, MAX_ENTRY_BYTES).map_err(|_| InvalidFileEntry)? {
             entries.push(codec::decode(entry).map_err(|_| InvalidFileEntry)?);
-            self.buffer.drain(..4 + length);
         }
+        self.buffer.drain(..self.buffer.len() - rest.len());
         Ok(entries)
     }
 }

@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 use crate::codec::{self, CodecError};
 use crate::files::{BlobId, BlobRequest};
 use crate::id::{AttemptId, TaskId};
+use crate::length_prefix;
 
 /// The argument that starts the agent binary in helper mode.
 ///
@@ -178,11 +179,5 @@ pub struct Python {
 /// # Errors
 /// Fails if the encoded message exceeds [`codec::MAX_MESSAGE_BYTES`].
 pub fn encode_message(message: &impl Serialize) -> Result<Vec<u8>, CodecError> {
-    let bytes = codec::encode_compact(message)?;
-    Ok([&(bytes.len() as u32).to_le_bytes()[..], &bytes].concat())
-}
-
-/// Parses a length prefix. Returns `None` if the length exceeds [`codec::MAX_MESSAGE_BYTES`].
-pub fn parse_length(prefix: [u8; 4]) -> Option<usize> {
-    Some(u32::from_le_bytes(prefix) as usize).filter(|length| *length <= codec::MAX_MESSAGE_BYTES)
+    Ok(length_prefix::add(&codec::encode_compact(message)?))
 }

@@ -17,6 +17,7 @@
 //! - [`codec`]: serialization with bincode and postcard.
 //! - [`frame`]: length-prefixed, checksummed frames.
 //! - [`compression`]: compresses frames on slow links.
+//! - [`length_prefix`]: the simpler framing of those streams and files that are no session.
 //! - [`handshake`]: the Hello and Goodbye messages, whose format is the same in all versions.
 //! - [`pacer`]: congestion control for bulk data.
 //! - [`session`]: reliable, ordered delivery across reconnects.
@@ -37,6 +38,7 @@ pub mod handshake;
 pub mod hash;
 pub mod helper;
 pub mod id;
+pub mod length_prefix;
 pub mod message;
 pub mod pacer;
 pub mod service;

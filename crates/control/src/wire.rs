@@ -1,16 +1,16 @@
-//! Message framing: each frame is a little-endian `u32` length followed by the encoded message.
+//! Message framing: each frame is an encoded message with a [`length_prefix`].
 
 use std::io;
 use std::time::Duration;
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use titan_proto::codec;
+use titan_proto::{codec, length_prefix};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
-const MAX_FRAME_BYTES: u32 = 16 << 20;
+const MAX_FRAME_BYTES: usize = 16 << 20;
 /// Maximum buffer size that is allocated for a frame before its bytes have arrived.
-const MAX_PREALLOCATED_BYTES: u32 = 1 << 20;
+const MAX_PREALLOCATED_BYTES: usize = 1 << 20;
 /// Size of the chunks in which large data is sent.
 pub(crate) const CHUNK_BYTES: usize = 128 << 10;
 /// Maximum time to wait for a daemon's reply.
@@ -20,9 +20,10 @@ pub(crate) const STALL_TIMEOUT: Duration = Duration::from_secs(120);
 
 pub(crate) async fn send(writer: &mut (impl AsyncWrite + Unpin + ?Sized), message: &impl Serialize) -> io::Result<()> {
     let body = codec::encode_large(message).map_err(io::Error::other)?;
-    let length = u32::try_from(body.len()).ok().filter(|length| *length <= MAX_FRAME_BYTES);
-    let length = length.ok_or_else(|| io::Error::other("the message exceeds the maximum size"))?;
-    send_raw(writer, &[&length.to_le_bytes()[..], &body].concat()).await
+    if body.len() > MAX_FRAME_BYTES {
+        return Err(io::Error::other("the message exceeds the maximum size"));
+    }
+    send_raw(writer, &length_prefix::add(&body)).await
 }
 
 /// Sends bytes without framing.
@@ -42,18 +43,18 @@ pub(crate) async fn receive<T: DeserializeOwned>(
     reader: &mut (impl AsyncRead + Unpin + ?Sized),
     timeout: Duration,
 ) -> io::Result<T> {
-    let length = with_timeout(timeout, reader.read_u32_le()).await?;
-    if length > MAX_FRAME_BYTES {
-        return Err(io::Error::new(io::ErrorKind::InvalidData, "invalid host daemon message"));
-    }
-    let mut body = Vec::with_capacity(length.min(MAX_PREALLOCATED_BYTES) as usize);
-    let mut body_reader = reader.take(length.into());
+    let mut prefix = [0; 4];
+    with_timeout(timeout, reader.read_exact(&mut prefix)).await?;
+    let length = length_prefix::parse(prefix, MAX_FRAME_BYTES)
+        .map_err(|_| io::Error::new(io::ErrorKind::InvalidData, "invalid host daemon message"))?;
+    let mut body = Vec::with_capacity(length.min(MAX_PREALLOCATED_BYTES));
+    let mut body_reader = reader.take(length as u64);
     while body_reader.limit() > 0 {
         if with_timeout(timeout, body_reader.read_buf(&mut body)).await? == 0 {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
     }
-    codec::decode_limited::<T, { MAX_FRAME_BYTES as usize }>(&body)
+    codec::decode_limited::<T, MAX_FRAME_BYTES>(&body)
         .map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))
 }
 

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use titan_config::cluster::{Host, Reach};
 use titan_config::text::printable;
-use titan_proto::codec;
 use titan_proto::helper::{self, HelperReply, HelperRequest};
+use titan_proto::{codec, length_prefix};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::timeout;
 
@@ -76,9 +76,9 @@ impl HelperClient {
     pub async fn receive(&mut self, time_limit: Duration) -> Result<HelperReply, HelperError> {
         let reader = &mut self.link.reader;
         let read_reply = async {
-            let mut length_prefix = [0; 4];
-            reader.read_exact(&mut length_prefix).await?;
-            let mut bytes = vec![0; helper::parse_length(length_prefix).ok_or(io::ErrorKind::InvalidData)?];
+            let mut prefix = [0; 4];
+            reader.read_exact(&mut prefix).await?;
+            let mut bytes = vec![0; length_prefix::parse(prefix, codec::MAX_MESSAGE_BYTES)?];
             reader.read_exact(&mut bytes).await?;
             codec::decode_compact(&bytes).map_err(io::Error::other)
         };

@@ -15,7 +15,7 @@ use titan_fs::cache;
 use titan_fs::in_use::InUseMarker;
 use titan_proto::files::BlobId;
 use titan_proto::helper::{self, BlobEncoding, HelperReply, HelperRequest, NamedBlob};
-use titan_proto::{codec, compression};
+use titan_proto::{codec, compression, length_prefix};
 
 use crate::environment::conda::{self, CondaInstaller};
 use crate::environment::venv::VenvInstaller;
@@ -184,12 +184,12 @@ fn write_reply(output: &mut impl Write, reply: &HelperReply) -> io::Result<()> {
 
 /// Reads a length-prefixed request. Returns `None` at EOF.
 fn read_request(input: &mut impl Read) -> io::Result<Option<HelperRequest>> {
-    let mut length_prefix = [0; 4];
-    match input.read_exact(&mut length_prefix) {
+    let mut prefix = [0; 4];
+    match input.read_exact(&mut prefix) {
         Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Ok(None),
         result => result?,
     }
-    let mut encoded_request = vec![0; helper::parse_length(length_prefix).ok_or(io::ErrorKind::InvalidData)?];
+    let mut encoded_request = vec![0; length_prefix::parse(prefix, codec::MAX_MESSAGE_BYTES)?];
     input.read_exact(&mut encoded_request)?;
     codec::decode_compact(&encoded_request).map(Some).map_err(io::Error::other)
 }

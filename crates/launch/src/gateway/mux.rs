@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use titan_platform::sync::lock;
-use titan_proto::codec;
+use titan_proto::{codec, length_prefix};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader};
 use tokio::sync::{Semaphore, mpsc};
 use tokio::time::timeout;
@@ -16,7 +16,7 @@ use tokio::time::timeout;
 /// The flow control window: the maximum number of bytes of one stream that have been sent but not yet consumed.
 const WINDOW_BYTES: usize = 2 << 20;
 const CHUNK_BYTES: usize = 64 << 10;
-const MAX_FRAME_BYTES: u32 = 1 << 20;
+const MAX_FRAME_BYTES: usize = 1 << 20;
 const MAX_QUEUED_FRAMES: usize = 16;
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2);
 /// The number of consecutive keepalive intervals without data after which the connection times out.
@@ -166,10 +166,9 @@ impl Mux {
     ) -> io::Result<()> {
         let invalid_data = || io::Error::new(io::ErrorKind::InvalidData, "invalid gateway message");
         loop {
-            let mut length_prefix = [0; 4];
-            read_exact(&mut reader, &mut length_prefix).await?;
-            let length = Some(u32::from_le_bytes(length_prefix)).filter(|length| *length <= MAX_FRAME_BYTES);
-            let mut body = vec![0; length.ok_or_else(invalid_data)? as usize];
+            let mut prefix = [0; 4];
+            read_exact(&mut reader, &mut prefix).await?;
+            let mut body = vec![0; length_prefix::parse(prefix, MAX_FRAME_BYTES).map_err(|_| invalid_data())?];
             read_exact(&mut reader, &mut body).await?;
             match codec::decode(&body).map_err(|_| invalid_data())? {
                 MuxFrame::Data(id, chunk) => {
@@ -215,7 +214,7 @@ async fn write_frames(FrameQueue(mut frame_rx): FrameQueue, mut writer: impl Asy
     loop {
         let frame = timeout(KEEPALIVE_INTERVAL, frame_rx.recv()).await.ok().flatten().unwrap_or(MuxFrame::Keepalive);
         let body = codec::encode(&frame).map_err(io::Error::other)?;
-        writer.write_all(&[&(body.len() as u32).to_le_bytes()[..], &body].concat()).await?;
+        writer.write_all(&length_prefix::add(&body)).await?;
         writer.flush().await?;
     }
 }
@@ -227,7 +226,7 @@ mod fuzz {
     use super::*;
 
     /// Allows for a maximum-size frame, its decoded copy, and the window of the incoming stream.
-    const MEMORY_LIMIT_BYTES: usize = 2 * MAX_FRAME_BYTES as usize + WINDOW_BYTES;
+    const MEMORY_LIMIT_BYTES: usize = 2 * MAX_FRAME_BYTES + WINDOW_BYTES;
 
     fn arbitrary_frames() -> Vec<u8> {
         let mut bytes = Vec::new();
@@ -240,7 +239,7 @@ mod fuzz {
                 _ => arbitrary::value(),
             };
             let body = codec::encode(&frame).unwrap();
-            bytes.extend((body.len() as u32).to_le_bytes().into_iter().chain(body));
+            bytes.extend(length_prefix::add(&body));
         }
         mutate::bytes(&mut bytes);
         bytes

@@ -16,7 +16,7 @@ use titan_config::values::combine::ValueRow;
 use titan_fs::error_with_path;
 use titan_manager::journal::{AddedHost, JournalEntry};
 use titan_manager::{ControlCommand, ManagerRecord, RequestId};
-use titan_proto::codec;
+use titan_proto::{codec, length_prefix};
 
 use super::JOURNAL_FILE;
 
@@ -69,7 +69,7 @@ fn record(batch_dir: &Path, addition: &Addition) -> io::Result<()> {
     let bytes = codec::encode(addition).map_err(io::Error::other)?;
     let mut file = File::options().append(true).create(true).mode(0o600).open(batch_dir.join(ADDITIONS_FILE))?;
     // One write, because other processes may append at the same time.
-    file.write_all(&[&(bytes.len() as u32).to_le_bytes()[..], &bytes].concat())
+    file.write_all(&length_prefix::add(&bytes))
 }
 
 /// Returns entries that repeat the recorded additions which the journal does not have.
@@ -91,19 +91,14 @@ pub(crate) fn lost_entries(batch_dir: &Path) -> io::Result<Vec<JournalEntry>> {
     titan_manager::journal::read(&read(JOURNAL_FILE)?, count_addition).map_err(io::Error::other)?;
     let mut entries = Vec::new();
     let mut remaining = &records[..];
-    while let Some((addition, rest)) = decode_record(remaining) {
-        remaining = rest;
+    // A crash can leave an incomplete record at the end.
+    while let Ok(Some(record)) = length_prefix::take(&mut remaining, codec::MAX_MESSAGE_BYTES)
+        && let Ok(addition) = codec::decode::<Addition>(record)
+    {
         match journaled_counts.get_mut(&addition) {
             Some(count @ 1..) => *count -= 1,
             _ => entries.push(addition.into_entry()),
         }
     }
     Ok(entries)
-}
-
-/// Returns the first record, and the bytes after it. Returns `None` if the record is incomplete.
-fn decode_record(bytes: &[u8]) -> Option<(Addition, &[u8])> {
-    let (length, rest) = bytes.split_first_chunk()?;
-    let (payload, rest) = rest.split_at_checked(u32::from_le_bytes(*length) as usize)?;
-    Some((codec::decode(payload).ok()?, rest))
 }
