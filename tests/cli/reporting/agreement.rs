@@ -1,4 +1,5 @@
-//! Checks that every command reports the same id, state and values for each task, in each state of a batch.
+//! Checks that every command reports the same id, state and values for each task, and the same counts for each job and
+//! host, in each state of a batch.
 //!
 //! The oracle is a handwritten table of each batch's tasks. One task blocks, which holds the batch in a known state.
 
@@ -13,12 +14,14 @@ use titan_tests::test_env::{ProcessOutput, TestEnv, TestProcess, WAIT_TIMEOUT};
 use titan_tests::testbed::{Signal, wait_until};
 
 use BatchPhase::{Cancelled, Finished, Interrupted, Killed, Running};
-use TaskRole::{AfterBlocked, AfterFailed, Blocks, Completes, Fails};
+use TaskRole::{AfterBlocked, AfterFailed, Blocks, Completes, Fails, Reused};
 
 /// What a task does.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum TaskRole {
     Completes,
+    /// An earlier batch has run the task.
+    Reused,
     Fails,
     Blocks,
     AfterFailed,
@@ -39,8 +42,10 @@ struct Example {
     hosts: &'static [&'static str],
     /// The arguments of titan, before and after the options of a run.
     args: (&'static str, &'static str),
-    /// The id, role and values of each task. A command prints its task's values.
+    /// The id, role and values of each task. A command prints its task's values, without the names before `=`.
     tasks: &'static [(&'static str, TaskRole, &'static [&'static str])],
+    /// The arguments of a batch that runs first, so that its results can be reused.
+    earlier_args: Option<&'static str>,
 }
 
 /// The id, state and space-separated values of a task.
@@ -64,10 +69,25 @@ shell = "sh $TASK {n}"
 array = { n = [10, 20, 30] }
 "#;
 
+/// `make` always runs, so `copy` is recognized only at run time. `build` and `sim:1` are reused from the start.
+const REUSED_PIPELINE: &str = r#"
+[[job]]
+name = "make"
+shell = "sh $TASK; echo same > made"
+outputs = ["made"]
+reuse = false
+[[job]]
+name = "copy"
+inputs = [{ job = "make" }]
+shell = "sh $TASK; cp made copied"
+outputs = ["copied"]
+"#;
+
 const MAP: Example = Example {
     hosts: &["alpha"],
     args: ("map --joblog log --results all", "sh $TASK ::: ok 'bad <b>' block ::: a,b"),
     tasks: &[("1", Completes, &["ok", "a,b"]), ("2", Fails, &["bad <b>", "a,b"]), ("3", Blocks, &["block", "a,b"])],
+    earlier_args: None,
 };
 
 /// A map whose tasks fail in different ways. Only `bad` has a nonzero exit code.
@@ -85,6 +105,7 @@ const FAILURES: Example = Example {
         ("4", Fails, &["killed"]),
         ("5", Blocks, &["block"]),
     ],
+    earlier_args: None,
 };
 
 const DAG: Example = Example {
@@ -92,31 +113,51 @@ const DAG: Example = Example {
     args: ("batch", "pipeline.toml"),
     tasks: &[
         ("build", Completes, &[]),
-        ("sim:1", Completes, &["ok", "7"]),
-        ("sim:2", Fails, &["bad <b>", "7"]),
-        ("sim:3", Blocks, &["block", "7"]),
-        ("plot:1", Completes, &["10"]),
-        ("plot:2", AfterFailed, &["20"]),
-        ("plot:3", AfterBlocked, &["30"]),
+        ("sim:1", Completes, &["x=ok", "y=7"]),
+        ("sim:2", Fails, &["x=bad <b>", "y=7"]),
+        ("sim:3", Blocks, &["x=block", "y=7"]),
+        ("plot:1", Completes, &["n=10"]),
+        ("plot:2", AfterFailed, &["n=20"]),
+        ("plot:3", AfterBlocked, &["n=30"]),
     ],
+    earlier_args: None,
+};
+
+const RERUN: Example = Example {
+    hosts: &["alpha"],
+    args: ("batch --reuse", "rerun.toml"),
+    tasks: &[
+        ("build", Reused, &[]),
+        ("sim:1", Reused, &["x=ok", "y=7"]),
+        ("sim:2", Fails, &["x=bad <b>", "y=7"]),
+        ("sim:3", Blocks, &["x=block", "y=7"]),
+        ("plot:1", Completes, &["n=10"]),
+        ("plot:2", AfterFailed, &["n=20"]),
+        ("plot:3", AfterBlocked, &["n=30"]),
+        ("make", Completes, &[]),
+        ("copy", Reused, &[]),
+    ],
+    earlier_args: Some("batch --only build --only sim:1 --only make --only copy rerun.toml"),
 };
 
 const EACH_HOST: Example = Example {
     hosts: &["ok", "bad", "block"],
     args: ("map --each-host --results all", "-s \"sh $TASK \\$HOST_NAME\""),
     tasks: &[("1", Completes, &["ok"]), ("2", Fails, &["bad"]), ("3", Blocks, &["block"])],
+    earlier_args: None,
 };
 
 const RENDER: Example = Example {
     hosts: &["alpha"],
     args: ("run mandelbrot", "--size 64x48 --tiles 1x3 -o out.png"),
     tasks: &[("1", Completes, &[]), ("2", Completes, &[]), ("3", Blocks, &[])],
+    earlier_args: None,
 };
 
 impl TaskRole {
     fn state(self, phase: BatchPhase) -> &'static str {
         match (self, phase) {
-            (Completes, _) | (Blocks | AfterBlocked, Finished) => "COMPLETED",
+            (Completes | Reused, _) | (Blocks | AfterBlocked, Finished) => "COMPLETED",
             (Fails, _) => "FAILED",
             (AfterFailed, _) | (Blocks | AfterBlocked, Interrupted | Cancelled) => "CANCELLED",
             (Blocks, Running) => "RUNNING",
@@ -129,6 +170,7 @@ impl TaskRole {
 struct Trial {
     env: TestEnv,
     example: &'static Example,
+    is_detached: bool,
 }
 
 impl Trial {
@@ -137,7 +179,11 @@ impl Trial {
         write_shell_cluster(&env, example.hosts, /* slots */ 2);
         let script = env.write("task.sh", TASK_SCRIPT.replace("BLOCK", &env.blocking_script()));
         env.write("pipeline.toml", PIPELINE.replace("$TASK", script.to_str().unwrap()));
-        Self { env, example }
+        env.write("rerun.toml", [PIPELINE, REUSED_PIPELINE].concat().replace("$TASK", script.to_str().unwrap()));
+        if let Some(args) = example.earlier_args {
+            env.run_titan(&format!("{args} --cluster c.toml")).assert_exit_code(0);
+        }
+        Self { env, example, is_detached: false }
     }
 
     fn spawn(&self, args: &str) -> TestProcess {
@@ -162,18 +208,82 @@ impl Trial {
         self.env.run_titan(args).assert_exit_code(0)
     }
 
+    /// Returns the id, role and values of each task.
+    fn tasks(&self) -> impl Iterator<Item = (&'static str, TaskRole, &'static [&'static str])> {
+        // The hosts of a detached batch have no record of earlier results, so they decide nothing at run time.
+        let is_undecided = |id: &str| self.is_detached && id == "copy";
+        self.example
+            .tasks
+            .iter()
+            .map(move |&(id, role, values)| (id, if is_undecided(id) { Completes } else { role }, values))
+    }
+
     fn expected_rows(&self, phase: BatchPhase) -> Vec<TaskRow> {
-        let rows = self.example.tasks.iter();
-        rows.map(|(id, role, values)| [(*id).to_owned(), role.state(phase).to_owned(), values.join(" ")]).collect()
+        self.tasks()
+            .map(|(id, role, values)| [id, role.state(phase), &bare(values).join(" ")].map(str::to_owned))
+            .collect()
     }
 
     /// Returns the number of tasks in each state, by the state's name in lowercase.
     fn expected_counts(&self, phase: BatchPhase) -> BTreeMap<&'static str, usize> {
-        let rows = self.expected_rows(phase);
-        let count = |state: &str| rows.iter().filter(|row| row[1].eq_ignore_ascii_case(state)).count();
-        ["pending", "scheduled", "running", "completed", "failed", "cancelled"]
-            .map(|state| (state, count(state)))
-            .into()
+        count_states(&self.tasks().map(|(_, role, _)| role).collect::<Vec<_>>(), phase)
+    }
+
+    fn reused_ids(&self) -> Vec<&'static str> {
+        self.tasks().filter(|(_, role, _)| *role == Reused).map(|(id, ..)| id).collect()
+    }
+
+    /// Returns the name and the task roles of each job, if the batch is a pipeline.
+    fn jobs(&self) -> Vec<(&'static str, Vec<TaskRole>)> {
+        let job_name = |id: &'static str| id.split(':').next().unwrap();
+        let tasks: Vec<_> = self.tasks().filter(|(id, ..)| id.starts_with(char::is_alphabetic)).collect();
+        let jobs = tasks.chunk_by(|a, b| job_name(a.0) == job_name(b.0));
+        jobs.map(|tasks| (job_name(tasks[0].0), tasks.iter().map(|(_, role, _)| *role).collect())).collect()
+    }
+
+    /// Checks the counts that a status and a summary have in common. `hosts_key` is their name for the list of hosts.
+    fn check_counts(&self, object: &Value, hosts_key: &str, phase: BatchPhase) {
+        assert_eq!((&object["reused"], &object["retries"]), (&json!(self.reused_ids().len()), &json!(0)), "{object}");
+        for (state, count) in self.expected_counts(phase) {
+            let job_sum: u64 = items(&object["jobs"]).map(|job| job[state].as_u64().unwrap()).sum();
+            assert_eq!(job_sum as usize, count, "{state} tasks of all jobs in {phase:?}: {object}");
+        }
+        for (name, roles) in self.jobs() {
+            let job = items(&object["jobs"]).find(|job| job["name"] == name).unwrap();
+            for (state, count) in count_states(&roles, phase) {
+                assert_eq!(job[state], count, "{state} tasks of {name} in {phase:?}: {object}");
+            }
+            assert_eq!(job["reused"], count_reused(&roles), "{name} in {phase:?}: {object}");
+            let waits_for = if phase == Running && roles.contains(&AfterBlocked) { json!(["sim"]) } else { json!([]) };
+            assert_eq!(job["waits_for"], waits_for, "{name} in {phase:?}: {object}");
+        }
+        // The tasks that a job log lets a batch skip have not run on its hosts.
+        if !self.example.args.0.contains("--joblog") {
+            let host_sum: u64 = items(&object[hosts_key]).map(|host| host["completed"].as_u64().unwrap()).sum();
+            assert_eq!(
+                host_sum as usize + self.reused_ids().len(),
+                self.expected_counts(phase)["completed"],
+                "{object}"
+            );
+        }
+    }
+
+    /// Checks the line of each job in the text of a status or a summary, or in the graph of a report.
+    fn check_job_lines(&self, text: &str, phase: BatchPhase) {
+        let text = text.replace(": ", " ").replace("<title>", "\n").replace("</title>", "\n");
+        let lines: Vec<String> =
+            text.lines().map(|line| line.split_whitespace().collect::<Vec<_>>().join(" ")).collect();
+        for (name, roles) in self.jobs() {
+            let counts = count_states(&roles, phase);
+            let mut expected = format!("{name} {}/{} done", counts["completed"], roles.len());
+            let waiting = if phase == Running { "waiting for sim" } else { "waiting" };
+            let states = ["failed", "cancelled", "running"].map(|state| (counts[state], state));
+            for (count, label) in [&[(count_reused(&roles), "reused")][..], &states].concat() {
+                expected.extend((count > 0).then(|| format!(", {count} {label}")));
+            }
+            expected.extend((counts["pending"] > 0).then(|| format!(", {} {waiting}", counts["pending"])));
+            assert!(lines.contains(&expected), "no line '{expected}' in {phase:?}: {text}");
+        }
     }
 
     fn expected_batch_state(&self, phase: BatchPhase) -> &'static str {
@@ -214,10 +324,36 @@ impl Trial {
             ("tasks --json", json_rows as fn(&ProcessOutput) -> Vec<TaskRow>),
             ("export --json", json_rows),
             ("export", csv_rows),
-            ("tasks", text_rows),
-            ("report -o -", html_rows),
         ] {
             assert_eq!(parse(&self.read(command)), expected_rows, "titan {command} in {phase:?}");
+        }
+        let named_rows =
+            self.tasks().map(|(id, role, values)| [id, role.state(phase), &values.join(" ")].map(str::to_owned));
+        let mut named_rows: Vec<TaskRow> = named_rows.collect();
+        let (table, page) = (self.read("tasks"), self.read("report -o -"));
+        assert_eq!(text_rows(&table), named_rows, "titan tasks in {phase:?}");
+        named_rows.sort();
+        assert_eq!(html_rows(&page), named_rows, "titan report in {phase:?}");
+        self.check_job_lines(&page.stdout_text(), phase);
+        self.check_reused_marks(&table.stdout_text(), &page.stdout_text());
+    }
+
+    fn check_reused_marks(&self, table: &str, page: &str) {
+        let expected_ids = self.reused_ids();
+        let marked_rows = table.lines().filter(|line| line.contains("reused from "));
+        assert_eq!(
+            marked_rows.map(|line| line.split(' ').next().unwrap()).collect::<Vec<_>>(),
+            expected_ids,
+            "{table}"
+        );
+        assert_eq!(page.matches("<td>reused from ").count(), expected_ids.len());
+        let csv = self.read("export").stdout_text();
+        assert_eq!(csv.lines().filter(|line| line.ends_with(",true")).count(), expected_ids.len(), "{csv}");
+        for task in self.read("tasks --json").json_lines() {
+            let is_reused = expected_ids.contains(&task["id"].as_str().unwrap());
+            assert_eq!(task["reused"], is_reused, "{task}");
+            let has_run = task["attempts"] != 0 || !task["host"].is_null() || !task["seconds"].is_null();
+            assert!(!(is_reused && has_run), "{task}");
         }
     }
 
@@ -252,6 +388,8 @@ impl Trial {
         for (state, count) in self.expected_counts(phase) {
             assert_eq!(status["tasks"][state], count, "{state} tasks in {phase:?}: {status}");
         }
+        self.check_counts(&status, "workers", phase);
+        self.check_job_lines(&self.env.run_titan("status").stdout_text(), phase);
         let failures: Vec<Value> =
             items(&status["failures"]).map(|group| json!([group["state"], group["ids"], group["values"]])).collect();
         let workers = items(&status["workers"]);
@@ -259,7 +397,10 @@ impl Trial {
             workers.flat_map(|worker| items(&worker["running"])).map(|task| &task["id"]).collect();
         for (id, role, values) in self.example.tasks {
             if matches!(role, Fails | AfterFailed) {
-                assert!(failures.contains(&json!([role.state(phase), [id], [values]])), "{id} in {phase:?}: {status}");
+                assert!(
+                    failures.contains(&json!([role.state(phase), [id], [bare(values)]])),
+                    "{id} in {phase:?}: {status}"
+                );
             }
             assert_eq!(running_ids.contains(&&json!(id)), role.state(phase) == "RUNNING", "{id}: {status}");
         }
@@ -267,15 +408,22 @@ impl Trial {
 
     fn check_logs(&self, phase: BatchPhase) {
         let events = self.read("logs --json").json_lines();
-        for (id, role, values) in self.example.tasks {
+        for (id, role, values) in self.tasks() {
             let state = role.state(phase);
+            if role == Reused {
+                let own_events: Vec<&Value> = events.iter().filter(|event| event["id"] == id).collect();
+                assert!(
+                    matches!(own_events[..], [event] if event["reused"] == true && event["host"].is_null()),
+                    "{own_events:?}"
+                );
+            }
             let last_event = events.iter().rfind(|event| event["id"] == *id).map(|event| &event["kind"]);
-            if matches!(state, "COMPLETED" | "FAILED") || *role == AfterFailed {
+            if matches!(state, "COMPLETED" | "FAILED") || role == AfterFailed {
                 assert_eq!(last_event, Some(&json!(state)), "last event of {id} in {phase:?}");
             }
             let output = self.read(&format!("logs {id}")).stdout_text();
             if matches!(state, "COMPLETED" | "FAILED") && !self.is_render() {
-                assert_eq!(output, values.join(" ") + "\n", "output of {id} in {phase:?}");
+                assert_eq!(output, bare(values).join(" ") + "\n", "output of {id} in {phase:?}");
             }
         }
     }
@@ -285,7 +433,11 @@ impl Trial {
         self.check_task_logs(phase);
         let summary = output.json_lines().pop().unwrap();
         assert_eq!(summary["state"], self.expected_batch_state(phase), "{summary}");
+        self.check_counts(&summary, "hosts", phase);
+        self.check_job_lines(&output.stderr, phase);
         let metrics = self.env.read_text("metrics.prom");
+        let reused_sample = metrics.lines().find(|line| line.starts_with("titan_tasks_reused{")).unwrap();
+        assert!(reused_sample.ends_with(&format!(" {}", self.reused_ids().len())), "{metrics}");
         for (state, count) in self.expected_counts(phase) {
             assert!(metrics.contains(&format!("state=\"{state}\"}} {count}\n")), "{state} in {phase:?}: {metrics}");
             if matches!(state, "completed" | "failed" | "cancelled") {
@@ -296,6 +448,20 @@ impl Trial {
             assert!(items(&summary["failures"]).any(|group| group["ids"] == json!([id])), "{id}: {summary}");
         }
     }
+}
+
+fn count_states(roles: &[TaskRole], phase: BatchPhase) -> BTreeMap<&'static str, usize> {
+    let count = |state: &str| roles.iter().filter(|role| role.state(phase).eq_ignore_ascii_case(state)).count();
+    ["pending", "scheduled", "running", "completed", "failed", "cancelled"].map(|state| (state, count(state))).into()
+}
+
+fn count_reused(roles: &[TaskRole]) -> usize {
+    roles.iter().filter(|role| **role == Reused).count()
+}
+
+/// Removes the names of the columns from values.
+fn bare(values: &[&'static str]) -> Vec<&'static str> {
+    values.iter().map(|value| value.rsplit('=').next().unwrap()).collect()
 }
 
 fn items(array: &Value) -> impl Iterator<Item = &Value> {
@@ -330,7 +496,7 @@ fn text_rows(output: &ProcessOutput) -> Vec<TaskRow> {
     output.stdout_text().lines().skip(1).map(to_row).collect()
 }
 
-/// The report lists failed tasks first, so the rows are put in the order of the other tables.
+/// The report lists failed tasks first, so the rows are sorted.
 fn html_rows(output: &ProcessOutput) -> Vec<TaskRow> {
     let html = output.stdout_text();
     let table = html.split_once("id=\"task-list\"").unwrap().1.split_once("</table>").unwrap().0;
@@ -340,7 +506,7 @@ fn html_rows(output: &ProcessOutput) -> Vec<TaskRow> {
         [cells[0], cells[1], cells[6]].map(|cell| cell.replace("&lt;", "<").replace("&gt;", ">"))
     };
     let mut rows: Vec<TaskRow> = table.split("<tr class=").skip(1).map(to_row).collect();
-    rows.sort_by_key(|[id, ..]| (DAG.tasks.iter().position(|(dag_id, ..)| dag_id == id), id.clone()));
+    rows.sort();
     rows
 }
 
@@ -370,7 +536,7 @@ fn check_stopped_phases(example: &'static Example) {
 fn check_final_phases(example: &'static Example) {
     for options in ["--json", "--json --detach"] {
         for last_phase in sample(2, [Finished, Cancelled]) {
-            let trial = Trial::new(example);
+            let trial = Trial { is_detached: options.contains("--detach"), ..Trial::new(example) };
             let mut run = trial.start(options);
             trial.wait_and_check(Running);
             match last_phase {
@@ -380,7 +546,7 @@ fn check_final_phases(example: &'static Example) {
                 }
             }
             trial.wait_and_check(last_phase);
-            if options.contains("--detach") {
+            if trial.is_detached {
                 run.wait().assert_exit_code(0);
                 if last_phase == Cancelled {
                     continue;
@@ -400,8 +566,14 @@ fn commands_agree_on_map() {
 }
 
 #[test]
+#[ignore = "slow; .ci/full runs it"]
 fn commands_agree_on_dag() {
     check_all_phases(&DAG);
+}
+
+#[test]
+fn commands_agree_on_dag_with_reused_tasks() {
+    check_all_phases(&RERUN);
 }
 
 #[test]
@@ -478,7 +650,7 @@ int fdatasync(int fd) {
 }
 "#;
 
-/// The counts come from the manager. The hosts' tasks and the failures come from notifications, which wait for a sync.
+/// Notifications wait for a sync, so no count in a status may come from them.
 #[test]
 fn status_agrees_with_itself_while_journal_sync_is_blocked() {
     let trial = Trial::new(&MAP);

@@ -19,16 +19,19 @@ use titan_proto::time::Timestamp;
 use super::*;
 use crate::backpressure::Backpressure;
 use crate::config::{HaltCondition, HaltPolicy};
-use crate::effect::{AcceptedResult, BatchCompletion, FinishReason, ManagerRecord, ManagerReport, TaskOutcome};
+use crate::effect::{
+    AcceptedResult, BatchCompletion, EndCause, FinishReason, ManagerRecord, ManagerReport, TaskOutcome,
+};
 use crate::event::{HostId, JobDependency, JobSpec, RerunPolicy, ResourceRequest, WorkerCapacity, WorkerId};
 use crate::journal::JournalEntry;
 use crate::journal::tests::manager_started;
 use crate::policy::Placement;
 use crate::state::jobs::Task;
 use crate::status::TaskLifecycle;
-use crate::worker::WorkerHealth;
+use crate::worker::{AttemptPhase, WorkerHealth};
 
 mod allocations;
+mod attempt_ends;
 mod bad_hosts;
 mod commits;
 mod control_commands;
@@ -140,13 +143,44 @@ impl ManagerHarness {
     fn handle_keeping_effects(&mut self, event: ManagerEvent) {
         let first_new_effect = self.effects.len();
         let at_ms = self.now.as_micros() / 1_000;
+        let previously_running = self.running_attempts();
         self.manager.handle(self.now, event, &mut self.effects);
         self.manager.check_invariants();
+        self.check_ends_are_reported(previously_running, first_new_effect);
         let new_entries = self.effects[first_new_effect..].iter().filter_map(|effect| match effect {
             ManagerEffect::Record(record) => Some(JournalEntry::Manager { record: record.clone(), at_ms }),
             _ => None,
         });
         self.journal.extend(new_entries);
+    }
+
+    fn running_attempts(&self) -> BTreeSet<AttemptId> {
+        self.manager
+            .workers
+            .attempts_where(|assignment| assignment.phase == AttemptPhase::Running)
+            .into_iter()
+            .collect()
+    }
+
+    /// Asserts that each attempt that has stopped running is reported exactly once.
+    fn check_ends_are_reported(&self, mut running: BTreeSet<AttemptId>, first_new_effect: usize) {
+        for effect in &self.effects[first_new_effect..] {
+            match effect {
+                ManagerEffect::Report(ManagerReport::Adopted { attempt, .. }) => running.extend([attempt]),
+                ManagerEffect::AttemptEnded(end) => assert!(running.remove(&end.started.attempt), "{end:?}"),
+                _ => {}
+            }
+        }
+        assert!(running.is_subset(&self.running_attempts()), "no end was reported among {running:?}");
+    }
+
+    /// Returns the attempts that have ended, each with its cause and duration.
+    fn ended_attempts(&self) -> Vec<(AttemptId, EndCause, Duration)> {
+        let ends = self.effects.iter().filter_map(|effect| match effect {
+            ManagerEffect::AttemptEnded(end) => Some((end.started.attempt, end.cause, end.started.elapsed)),
+            _ => None,
+        });
+        ends.collect()
     }
 
     /// Passes an event to the manager, keeping the previous effects. Skips journaling and the invariant checks, which
