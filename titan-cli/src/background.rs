@@ -135,7 +135,9 @@ pub(crate) fn is_ahead_of_viewer(channel: CaptureChannel, file: &File) -> bool {
 /// Spawns a thread that reads the viewer's reports from stdin, and sends SIGTERM to this process when the viewer exits.
 pub(crate) fn monitor_viewer() -> io::Result<()> {
     let store_viewed_bytes = |bytes: [u64; 2]| {
-        VIEWED_BYTES.iter().zip(bytes).for_each(|(viewed, bytes)| viewed.store(bytes, Ordering::Relaxed));
+        for (viewed, bytes) in VIEWED_BYTES.iter().zip(bytes) {
+            viewed.store(bytes, Ordering::Relaxed);
+        }
     };
     store_viewed_bytes([0; 2]);
     let read_reports = move || {

@@ -91,7 +91,9 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let mut log = RotatingLog(directory.path().to_owned());
         let lines: Vec<Vec<u8>> = (0..=u8::MAX).map(|byte| vec![byte; LINE_BYTES]).collect();
-        lines.iter().for_each(|line| log.write_all(line).unwrap());
+        for line in &lines {
+            log.write_all(line).unwrap();
+        }
         let contents = read_log(directory.path());
         let limit = MAX_FILE_BYTES as usize;
         assert!((limit..=2 * (limit + LINE_BYTES)).contains(&contents.len()), "{}", contents.len());

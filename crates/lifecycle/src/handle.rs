@@ -107,7 +107,9 @@ impl BatchHandle {
 
     pub fn status(&self) -> Result<BatchView, Error> {
         let view = block_on(self.client().status())?;
-        view.damage.iter().for_each(|damage| self.frontend.warn(damage));
+        if let Some(damage) = &view.damage {
+            self.frontend.warn(damage);
+        }
         Ok(view)
     }
 

@@ -49,7 +49,9 @@ pub(super) async fn check_accepted(
     {
         return Err(LifecycleError::PoolsRejected(rejections));
     }
-    rejections.iter().for_each(|rejection| frontend.warn(rejection));
+    for rejection in &rejections {
+        frontend.warn(rejection);
+    }
     Ok(())
 }
 

@@ -52,7 +52,9 @@ fn take_snapshot(
     frontend: &dyn Frontend,
 ) -> Result<InputSnapshot, LifecycleError> {
     let mut report_shared_files = |job: &Job, shared_files: &SharedFiles| {
-        describe_shared_files(job, shared_files).iter().for_each(|line| frontend.notice(batch, line));
+        for line in &describe_shared_files(job, shared_files) {
+            frontend.notice(batch, line);
+        }
     };
     snapshot::take(batch, directory.path(), &mut report_shared_files).map_err(|error| Error::from(error).into())
 }

@@ -60,7 +60,9 @@ impl BatchMonitor {
             batch_progress(&self.tally, view, &self.task_names.naming).with_completed_commands(&self.batch_dir);
         // If this fails, other processes read the previous status.
         let _ = status.write(&self.batch_dir);
-        self.metrics_file.iter_mut().for_each(|metrics| metrics.tick(&status));
+        if let Some(metrics) = &mut self.metrics_file {
+            metrics.tick(&status);
+        }
         status.blocked_reason.map(|reason| reason.text)
     }
 }

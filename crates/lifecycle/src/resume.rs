@@ -141,7 +141,9 @@ impl BatchHandle {
             }
             Reselection::NotApplicable => {}
         }
-        batch.cluster.hosts.iter_mut().for_each(|host| host.slots = jobs.map_or(host.slots, Slots::Jobs));
+        for host in &mut batch.cluster.hosts {
+            host.slots = jobs.map_or(host.slots, Slots::Jobs);
+        }
         Ok(())
     }
 }

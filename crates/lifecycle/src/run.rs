@@ -118,7 +118,9 @@ impl BatchRun<'_> {
         let mut monitor = BatchMonitor::new(&self.prepared, !matches!(self.mode, RunMode::Ephemeral));
         if let RunMode::Download(_) = self.mode {
             // Assume that hosts are healthy until the batch's remote manager reports otherwise.
-            monitor.tally.hosts.iter_mut().for_each(|host| host.state = HostStatus::Healthy);
+            for host in &mut monitor.tally.hosts {
+                host.state = HostStatus::Healthy;
+            }
         }
         monitor
     }

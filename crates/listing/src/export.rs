@@ -154,7 +154,9 @@ impl RowFormat for CsvTable<'_> {
 
     fn rows(&self, tasks: &mut dyn Iterator<Item = TaskView<'_>>) -> Vec<u8> {
         let mut table = Vec::new();
-        tasks.for_each(|task| self.push_row(&task, &mut table));
+        for task in tasks {
+            self.push_row(&task, &mut table);
+        }
         table
     }
 }

@@ -54,10 +54,9 @@ impl TextTable {
             }
         }
         let limit = (1..terminal_width).rfind(|limit| row_width(&self.columns, *limit) <= terminal_width).unwrap_or(1);
-        self.columns
-            .iter_mut()
-            .filter(|(column, _)| is_text(*column))
-            .for_each(|(_, width)| *width = limit.min(*width));
+        for (_, width) in self.columns.iter_mut().filter(|(column, _)| is_text(*column)) {
+            *width = limit.min(*width);
+        }
     }
 
     fn push_cells(&self, write_cell: &dyn Fn(TaskColumn, &mut String), text: &mut String) {
@@ -96,7 +95,9 @@ impl RowFormat for TextTable {
 
     fn rows(&self, tasks: &mut dyn Iterator<Item = TaskView<'_>>) -> Vec<u8> {
         let mut text = String::new();
-        tasks.for_each(|task| self.push_cells(&|column, text| column.write(&task, text), &mut text));
+        for task in tasks {
+            self.push_cells(&|column, text| column.write(&task, text), &mut text);
+        }
         text.into_bytes()
     }
 }

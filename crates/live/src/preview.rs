@@ -60,7 +60,9 @@ impl RenderPreview {
         if self.finished_output(reader).is_some() {
             return Some("finished".to_owned());
         }
-        reader.result_dirs().into_iter().for_each(|batch_dir| self.draw_new_results(reader, batch_dir));
+        for batch_dir in reader.result_dirs() {
+            self.draw_new_results(reader, batch_dir);
+        }
         self.canvas.as_ref().map(|_| self.drawn_tasks.len().to_string())
     }
 
@@ -96,7 +98,9 @@ impl RenderPreview {
         for (task, _) in new_results {
             // An error means that the result is not in this directory. A kernel without a preview has no patches.
             if let Ok(patch) = self.sink.preview(task.index, &results, MAX_SIZE) {
-                patch.iter().for_each(|patch| self.draw(patch));
+                if let Some(patch) = &patch {
+                    self.draw(patch);
+                }
                 self.drawn_tasks.insert(task);
             }
         }

@@ -82,7 +82,9 @@ mod tests {
 
     fn constant_durations(millis: u64) -> TaskDurations {
         let mut durations = TaskDurations::default();
-        (0..MIN_SAMPLES).for_each(|_| durations.record(Duration::from_millis(millis)));
+        for _ in 0..MIN_SAMPLES {
+            durations.record(Duration::from_millis(millis));
+        }
         durations
     }
 
@@ -98,7 +100,9 @@ mod tests {
     #[test]
     fn moving_average_tracks_recent_samples() {
         let mut durations = constant_durations(1);
-        (0..100).for_each(|_| durations.record(Duration::from_secs(1)));
+        for _ in 0..100 {
+            durations.record(Duration::from_secs(1));
+        }
         assert_eq!(durations.queue_depth(Duration::ZERO), 1);
     }
 

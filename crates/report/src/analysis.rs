@@ -194,7 +194,9 @@ pub(super) fn duration_from_ms(ms: u64) -> std::time::Duration {
 fn compute_host_usage_and_lanes(history: &BatchHistory, attempts: &[&AttemptRecord]) -> (Vec<HostUsage>, Vec<usize>) {
     let mut hosts = vec![HostUsage::default(); history.host_names.len()];
     for (host, slots) in &history.annotations.max_slots {
-        hosts.get_mut(host.0 as usize).into_iter().for_each(|host| host.slot_count = *slots as usize);
+        if let Some(host) = hosts.get_mut(host.0 as usize) {
+            host.slot_count = *slots as usize;
+        }
     }
     // For each host, its task lanes and its service lanes, keyed by the end time of their last attempt.
     let mut lane_ends_by_host: Vec<[BTreeMap<u64, Vec<usize>>; 2]> = vec![Default::default(); history.host_names.len()];
@@ -228,7 +230,9 @@ fn compute_host_usage_and_lanes(history: &BatchHistory, attempts: &[&AttemptReco
     for (lane, attempt) in lanes.iter_mut().zip(attempts).filter(|(_, attempt)| history.is_service(attempt.task.job)) {
         *lane += hosts.get(attempt.host.0 as usize).map_or(0, |host| host.task_lane_count);
     }
-    hosts.iter_mut().filter(|host| host.slot_count == 0).for_each(|host| host.slot_count = host.task_lane_count);
+    for host in hosts.iter_mut().filter(|host| host.slot_count == 0) {
+        host.slot_count = host.task_lane_count;
+    }
     (hosts, lanes)
 }
 
@@ -316,7 +320,9 @@ mod tests {
             at_ms: 1_000,
         });
         history.apply(JournalEntry::Timeline { event: TimelineEvent::HostJoined { host: HOST, slots }, at_ms: 1_000 });
-        entries.into_iter().for_each(|entry| history.apply(entry));
+        for entry in entries {
+            history.apply(entry);
+        }
         history
     }
 

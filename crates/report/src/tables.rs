@@ -156,7 +156,9 @@ fn histogram(durations_ms: &[u64]) -> Markup {
     let (Some(&min_ms), Some(&max_ms)) = (durations_ms.first(), durations_ms.last()) else { return Markup::default() };
     let bin_width_ms = (max_ms - min_ms) / BIN_COUNT as u64 + 1;
     let mut bins = [0_usize; BIN_COUNT];
-    durations_ms.iter().for_each(|duration_ms| bins[((duration_ms - min_ms) / bin_width_ms) as usize] += 1);
+    for duration_ms in durations_ms {
+        bins[((duration_ms - min_ms) / bin_width_ms) as usize] += 1;
+    }
     let max_count = bins.iter().copied().max().unwrap_or(1);
     let label = format!("Histogram of task durations from {} to {}", format_duration(min_ms), format_duration(max_ms));
     html! { svg.bins viewBox={ "0 0 " (bins.len() * 4) " 24" } role="img" aria-label=(label) {

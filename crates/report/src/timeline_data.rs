@@ -34,7 +34,9 @@ pub(super) fn build_timeline_data(history: &BatchHistory, analysis: &BatchAnalys
     let (mut busy_slots, breakdown) = aggregate_busy_slots(history, analysis, total_ms, is_aggregated);
     // Timestamps are rounded to milliseconds, so short tasks can appear to overlap. Clamp to the number of slots.
     let total_slots = analysis.total_slots() as f64;
-    busy_slots.iter_mut().for_each(|count| *count = count.min(total_slots));
+    for count in &mut busy_slots {
+        *count = count.min(total_slots);
+    }
     let hosts = analysis.host_usage.iter().zip(0..);
     let hosts = hosts.map(|(host, index)| {
         json!([history.host_name(HostId(index)), host.task_lane_count + host.service_lane_count, host.slot_count])

@@ -173,7 +173,9 @@ mod tests {
         let chunk: Vec<u8> = (0..1_u32 << 20).flat_map(u32::to_le_bytes).collect();
         let mut file = IncrementalSyncFile::new(File::create(&path).unwrap(), temp_dir.path().to_owned(), 0);
         let chunk_count = 2 * SYNC_INTERVAL_BYTES / chunk.len() as u64 + 1;
-        (0..chunk_count).for_each(|_| file.write_all(&chunk).unwrap());
+        for _ in 0..chunk_count {
+            file.write_all(&chunk).unwrap();
+        }
         assert_eq!(file.written_bytes(), chunk_count * chunk.len() as u64);
         drop(file);
         let bytes = std::fs::read(&path).unwrap();

@@ -88,7 +88,9 @@ pub fn read_chunks(
     let saved_pipe = saved_pipe.cloned();
     Ok(Box::new(split_rules.chunks(input, previous_chunk).map(move |chunk| {
         let chunk = chunk.map_err(|source| ValuesError::Split { name: name.clone(), source })?;
-        saved_pipe.iter().for_each(|saved_pipe| saved_pipe.retain_chunk(&chunk));
+        if let Some(saved_pipe) = &saved_pipe {
+            saved_pipe.retain_chunk(&chunk);
+        }
         Ok(chunk.to_values())
     })))
 }

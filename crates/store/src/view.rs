@@ -85,7 +85,9 @@ impl BatchView {
         (progress.upload, progress.download) = (None, download_progress.and_then(|progress| progress.download));
         // Leaders up to Titan 0.3.0 report no ids, but commands accept labels too.
         let running_tasks = progress.workers.iter_mut().flat_map(|worker| &mut worker.running);
-        running_tasks.filter(|task| task.id.is_empty()).for_each(|task| task.id.clone_from(&task.label));
+        for task in running_tasks.filter(|task| task.id.is_empty()) {
+            task.id.clone_from(&task.label);
+        }
         let state = progress.end_marker.as_ref().map_or(BatchLifecycle::Running, |end_marker| end_marker.state);
         let last_exit = progress.end_marker.as_ref().map(EndMarker::exit);
         Self { state, holder: None, manager_hosts: record.replica_names(), last_exit, progress, damage: None }

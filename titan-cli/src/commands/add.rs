@@ -112,17 +112,18 @@ fn parse_sources(args: &AddArgs, batch: &StoredBatch, existing_lists: &ValueList
         return Err(Error::usage(format!("the map has {expected_phrase}, not {actual_count}")).with_hint(hint));
     }
     // Linked sources are zipped instead of combined in every way. Keep the links that the map's sources have.
-    new_sources
-        .iter_mut()
-        .zip(&existing_lists.sources)
-        .for_each(|(source, existing_source)| source.is_linked |= existing_source.is_linked);
+    for (source, existing_source) in new_sources.iter_mut().zip(&existing_lists.sources) {
+        source.is_linked |= existing_source.is_linked;
+    }
     Ok(new_sources)
 }
 
 /// Reads and validates every row up front, so that no task is added if any value is invalid.
 fn read_rows(lists: &ValueLists, pipe: Option<&SavedPipe>) -> Result<Vec<ValueRow>, Error> {
     // This command reads the pipe only once, so the pipe does not need to buffer its input for a new batch.
-    pipe.into_iter().for_each(SavedPipe::set_dry_run);
+    if let Some(pipe) = pipe {
+        pipe.set_dry_run();
+    }
     let task_inputs = values::open(lists, Path::new(""), pipe, &warning_handler(/* is_enabled */ true))?;
     check_header(lists, &task_inputs.headers)?;
     let mut rows = Vec::new();

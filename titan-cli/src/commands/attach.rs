@@ -222,7 +222,9 @@ impl BatchViewer {
         let Self { batch, is_quiet, progress, .. } = self;
         let (mut replay, messages) =
             OutputReplay::open(&batch.path, *is_quiet).map_err(|error| stdio::stdout_error(&error))?;
-        messages.iter().for_each(|message| stdio::print_stderr(message));
+        for message in &messages {
+            stdio::print_stderr(message);
+        }
         let with_progress = |update: &dyn Fn(&mut AttachedProgress)| {
             if let Some(Ok(mut progress)) = progress.as_ref().map(|progress| progress.lock()) {
                 update(&mut progress);
@@ -256,8 +258,8 @@ impl BatchViewer {
                     is_on_hosts || view.state == BatchLifecycle::Running || lock::batch_holder(&batch.path).is_some()
                 }
             };
-            if !is_running {
-                lock_holder.take().iter().for_each(wait_for_process_exit);
+            if !is_running && let Some(holder) = lock_holder.take() {
+                wait_for_process_exit(&holder);
             }
             // Reports the viewer's position to the download process, and returns `false` after a signal.
             let mut should_continue = |replay: &OutputReplay| {

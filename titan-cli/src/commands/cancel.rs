@@ -67,7 +67,9 @@ pub(super) fn run(CancelArgs { target, tasks, recovery }: &CancelArgs) -> Result
             handle.stored.command("clean --discard")
         ));
     } else {
-        handle.describe_retained_files().iter().for_each(|message| print_stderr(&format!("titan: {message}")));
+        for message in &handle.describe_retained_files() {
+            print_stderr(&format!("titan: {message}"));
+        }
     }
     Ok(exit::SUCCESS)
 }

@@ -81,9 +81,15 @@ pub(super) fn print_shared_inputs(batch: &Batch, job: &Job) -> Result<(), CliErr
             };
             let synced_files =
                 shared_inputs.files.iter().filter(|file| job.sync.is_some() && file.kind != InputFileKind::Directory);
-            synced_files.for_each(|file| print_path("send", &file.task_path));
-            shared_inputs.unsent_paths.iter().for_each(|path| print_path("leave out", path));
-            shared_inputs.emptied_dirs.iter().for_each(|path| print_path("empty", path));
+            for file in synced_files {
+                print_path("send", &file.task_path);
+            }
+            for path in &shared_inputs.unsent_paths {
+                print_path("leave out", path);
+            }
+            for path in &shared_inputs.emptied_dirs {
+                print_path("empty", path);
+            }
             let (file_count, total_bytes) = listing::count_files_and_bytes(&shared_inputs.files);
             print_stderr(&format!(
                 "  all tasks: {}, {}",

@@ -118,10 +118,12 @@ fn print_outcome_text(
             human_size(*total_bytes)
         ))?;
     }
-    existing_dirs
-        .iter()
-        .for_each(|path| print_stderr(&format!("titan: skipping {}: it already exists", format_path(path))));
-    errors.iter().for_each(|error| print_stderr(&format!("error: {}", printable(error))));
+    for path in existing_dirs {
+        print_stderr(&format!("titan: skipping {}: it already exists", format_path(path)));
+    }
+    for error in errors {
+        print_stderr(&format!("error: {}", printable(error)));
+    }
     if fetched_attempts.is_empty() && existing_dirs.is_empty() && errors.is_empty() {
         let reason = match has_skipped_attempts {
             true => "only failed attempts of completed tasks have left files; to get them, name the task".to_owned(),

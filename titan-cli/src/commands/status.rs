@@ -291,7 +291,9 @@ fn format_text(batch: &StoredBatch, view: &BatchView, failures: &[ListedFailure<
             .unavailable
             .iter()
             .map(|(host, reason)| format!("the manager replica on {host} is down: {reason}"));
-        leader_line.chain(unavailable_lines).for_each(|line| text.push_str(&format!("  {}\n", printable(&line))));
+        for line in leader_line.chain(unavailable_lines) {
+            text.push_str(&format!("  {}\n", printable(&line)));
+        }
     }
     for transfer in progress.describe_transfers() {
         let _ = writeln!(text, "  {transfer}");
@@ -299,7 +301,9 @@ fn format_text(batch: &StoredBatch, view: &BatchView, failures: &[ListedFailure<
     for reason in &progress.wait_reasons {
         let _ = writeln!(text, "  {}", printable(&reason.to_string()));
     }
-    failures.iter().for_each(|failure| failure.write_text(&mut text));
+    for failure in failures {
+        failure.write_text(&mut text);
+    }
     if progress.failed > 0 {
         let _ = writeln!(text, "  list the failed tasks with: {}", batch.command("tasks --state failed"));
         let _ = writeln!(text, "  show a task's output with: {} TASK", batch.command("logs"));

@@ -37,7 +37,9 @@ impl AttachedProgress {
     }
 
     pub(crate) fn finish(&self) {
-        self.renderer.iter().for_each(RendererHandle::finish);
+        if let Some(renderer) = &self.renderer {
+            renderer.finish();
+        }
     }
 }
 

@@ -129,7 +129,9 @@ impl Renderer for BarRenderer {
                 *line = self.multi_progress.insert(index, line.clone());
             }
         }
-        preview_lines.iter().zip(canvas.render_lines()).for_each(|(line, text)| line.set_message(text));
+        for (line, text) in preview_lines.iter().zip(canvas.render_lines()) {
+            line.set_message(text);
+        }
     }
 
     fn erase(&mut self) {

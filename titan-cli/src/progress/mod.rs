@@ -462,7 +462,9 @@ impl BatchObserver for ProgressDisplay {
             });
             ProgressSnapshot { status_line, counts, jobs: view.jobs(&task_names.naming), hosts: hosts.collect() }
         });
-        blocked_reason.into_iter().for_each(|reason| self.on_notification(&Notification::Blocked { reason }));
+        if let Some(reason) = blocked_reason {
+            self.on_notification(&Notification::Blocked { reason });
+        }
     }
 }
 

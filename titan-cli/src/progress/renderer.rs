@@ -80,7 +80,9 @@ struct ActivePrompt {
 
 impl PausableRenderer {
     fn record_output(&mut self) {
-        self.prompt.iter_mut().for_each(|prompt| prompt.last_output_at = Some(Instant::now()));
+        if let Some(prompt) = &mut self.prompt {
+            prompt.last_output_at = Some(Instant::now());
+        }
     }
 }
 
@@ -129,7 +131,11 @@ impl RendererHandle {
     pub(super) fn spawn(renderer: Box<dyn Renderer>) -> Self {
         let mut renderer = PausableRenderer { inner: renderer, prompt: None };
         let (actions, receiver) = mpsc::channel::<RenderAction>();
-        let run_actions = move || receiver.into_iter().for_each(|action| action(&mut renderer));
+        let run_actions = move || {
+            for action in receiver {
+                action(&mut renderer);
+            }
+        };
         // If the thread fails to start, nothing is displayed, but the batch still runs.
         let _ = thread::Builder::new().name("screen".to_owned()).spawn(run_actions);
         let handle = Self { actions, has_pending_tick: Arc::default() };

@@ -152,7 +152,9 @@ impl DaemonSet {
         for (_, host_name, result) in results {
             match result {
                 Ok(handle) => {
-                    handle.clock_skew_warning().into_iter().for_each(|warning| report(&warning));
+                    if let Some(warning) = handle.clock_skew_warning() {
+                        report(&warning);
+                    }
                     handles.push(handle);
                 }
                 Err(error) => report(&format!("{}: {}", printable(&host_name), Error::from(error))),

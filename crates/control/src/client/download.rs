@@ -418,7 +418,9 @@ impl ResultAssembler {
             }
             self.finish_result(entry, position >= self.first_unapplied_position)?;
         }
-        self.failed_attempts.iter_mut().for_each(|(_, remaining_records)| *remaining_records -= 1);
+        for (_, remaining_records) in &mut self.failed_attempts {
+            *remaining_records -= 1;
+        }
         while let Some((attempt, _)) =
             self.failed_attempts.pop_front_if(|(_, remaining_records)| *remaining_records == 0)
         {

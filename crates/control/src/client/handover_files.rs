@@ -87,7 +87,9 @@ pub(super) fn copy_state_for_upload(
     journal_copy
         .and_then(|mut journal_copy| journal_copy.append(&reported_entries).and_then(|_| journal_copy.flush()))
         .map_err(io::Error::other)?;
-    reported_entries.into_iter().for_each(|entry| recovered.apply(entry, true));
+    for entry in reported_entries {
+        recovered.apply(entry, true);
+    }
     let mut specification = specification.clone();
     for (id, job) in (0..).map(JobId).zip(&mut specification.batch.jobs) {
         if let JobValues::Deferred(array) = &mut job.values {

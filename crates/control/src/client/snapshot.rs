@@ -324,7 +324,9 @@ mod tests {
 
     fn overlap_with(local_journal: &[JournalEntry]) -> JournalOverlap {
         let mut overlap = JournalOverlap::default();
-        local_journal.iter().for_each(|entry| overlap.observe(entry));
+        for entry in local_journal {
+            overlap.observe(entry);
+        }
         overlap
     }
 

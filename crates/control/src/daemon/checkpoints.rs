@@ -59,9 +59,9 @@ impl<'a> CheckpointReplicator<'a> {
             .and_then(|()| titan_fs::replace_with(&path, &temp_path, create_file))
         {
             Ok(()) => {
-                self.pending_by_replica
-                    .values()
-                    .for_each(|pending_tasks| pending_tasks.send_modify(|tasks| tasks.extend([task])));
+                for pending_tasks in self.pending_by_replica.values() {
+                    pending_tasks.send_modify(|tasks| tasks.extend([task]));
+                }
             }
             Err(error) => tracing::warn!(%task, %error, "cannot store a checkpoint"),
         }

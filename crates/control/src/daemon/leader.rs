@@ -179,7 +179,9 @@ async fn run_as_leader(
     let mut progress = BatchProgress { logs: service_logs::read_tails(work_dir), ..history.progress() };
     drop(history);
     if let Some(context) = &mut *lock(&daemon.leader_context) {
-        progress.workers.iter_mut().for_each(|worker| worker.reason = context.down_reasons.remove(&worker.host));
+        for worker in &mut progress.workers {
+            worker.reason = context.down_reasons.remove(&worker.host);
+        }
         context.progress = Some(progress.clone());
     }
     // The batch may now wait for months, and a download reads only the log.

@@ -159,7 +159,9 @@ async fn fetch_blobs(
 
 fn start_downloads(downloader: &mut BlobDownloader, parts: &BTreeMap<BlobId, BlobPart>) -> io::Result<BlobPin> {
     let pin = downloader.pin(parts.keys().copied());
-    parts.keys().for_each(|blob| downloader.retain(*blob));
+    for blob in parts.keys() {
+        downloader.retain(*blob);
+    }
     let blobs = parts.values().map(|part| (part.blob, part.size_bytes)).collect();
     for (blob, size_bytes) in downloader.find_missing(blobs).map_err(io::Error::other)? {
         downloader.start(blob, size_bytes, &parts[&blob].name);

@@ -240,7 +240,9 @@ impl AgentConnection {
                 ConnectionWakeup::Commands(None) if *self.stop_rx.borrow() => is_command_channel_open = false,
                 ConnectionWakeup::Commands(None) => return Ok(DisconnectReason::ClosedByManager),
                 ConnectionWakeup::ChunksReady(chunks) => {
-                    chunks.into_iter().for_each(|(stream, chunk)| self.send_chunk(stream, chunk));
+                    for (stream, chunk) in chunks {
+                        self.send_chunk(stream, chunk);
+                    }
                 }
                 ConnectionWakeup::Stop => {
                     is_stopping = true;

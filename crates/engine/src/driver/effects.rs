@@ -223,7 +223,9 @@ impl BatchDriver<'_> {
             // An adopted agent of another build may not know this message. Its queued tasks then share reserved cores.
             ToAgent::LimitSlots(_) if self.workers.get(&worker).is_some_and(|handle| !handle.is_own_build) => {}
             ToAgent::SetSlots { slots } => {
-                self.workers.get_mut(&worker).into_iter().for_each(|handle| handle.slots = slots);
+                if let Some(handle) = self.workers.get_mut(&worker) {
+                    handle.slots = slots;
+                }
                 self.raise_fd_limit();
                 self.queue_command(worker, WorkerCommand::Send(ToAgent::SetSlots { slots }));
             }

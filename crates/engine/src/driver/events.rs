@@ -116,7 +116,9 @@ impl BatchDriver<'_> {
                 self.record_timeline_events(timeline_events);
                 let warnings = info.warnings.clone();
                 self.notify(&Notification::HostJoined { host, info });
-                warnings.into_iter().for_each(|text| self.warn(TimelineEvent::Warning { host, text }));
+                for text in warnings {
+                    self.warn(TimelineEvent::Warning { host, text });
+                }
                 self.allocations.on_worker_joined(host, worker, &capacity);
                 self.handle_event_at(
                     now,
@@ -198,9 +200,9 @@ impl BatchDriver<'_> {
             HostEvent::Notification(notification) => {
                 if let Notification::Disconnected { host, .. } | Notification::Reconnected { host } = notification {
                     let host_workers = self.workers.values_mut().filter(|handle| handle.host == host);
-                    host_workers.for_each(|handle| {
+                    for handle in host_workers {
                         handle.is_disconnected = matches!(notification, Notification::Disconnected { .. });
-                    });
+                    }
                 }
                 self.notify(&notification);
             }
@@ -229,7 +231,9 @@ impl BatchDriver<'_> {
     /// Shows a warning once per batch, and journals it for clients that attach later.
     pub(super) fn warn(&mut self, warning: TimelineEvent) {
         if self.recorded_warnings.insert(&warning) {
-            Notification::from_warning(&warning).iter().for_each(|notification| self.notify(notification));
+            if let Some(notification) = &Notification::from_warning(&warning) {
+                self.notify(notification);
+            }
             self.record_timeline_events(vec![warning]);
         }
     }

@@ -4,7 +4,6 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use titan_launch::Allocator;
 use titan_manager::{HostId, ManagerEffect, ManagerRecord};
 use titan_store::shutdown::ShutdownReceiver;
 use tokio::task::JoinSet;
@@ -26,7 +25,9 @@ impl BatchDriver<'_> {
         self.core.sinks.lift_backlog_limits();
         let mut unconfirmed_hosts = self.core.manager.unconfirmed_hosts();
         self.core.report.max_host_memory_bytes = self.core.manager.max_host_memory_bytes();
-        self.core.abandon().into_iter().for_each(|effect| self.apply_effect(effect));
+        for effect in self.core.abandon() {
+            self.apply_effect(effect);
+        }
         if self.core.report.disposition == BatchDisposition::Cancelled {
             // No manager will adopt these attempts. Without a record, they would count as possibly still running.
             for attempt in self.core.manager.downloading_attempts() {
@@ -80,11 +81,17 @@ impl BatchDriver<'_> {
         // Keep the supervisors' shared context alive until the Slurm and Kubernetes allocations are handed over.
         // Dropping it runs a cleanup guard, which would cancel them.
         let context = supervisors.first().and_then(|supervisor| supervisor.context.upgrade());
-        supervisors.iter().for_each(|supervisor| supervisor.abort_handle.abort());
-        while supervisors.iter().any(|supervisor| !supervisor.abort_handle.is_finished()) {
-            join_set.join_next().await.into_iter().for_each(propagate_panic);
+        for supervisor in &supervisors {
+            supervisor.abort_handle.abort();
         }
-        supervisors.iter().filter_map(|supervisor| supervisor.launcher.allocator()).for_each(Allocator::hand_over);
+        while supervisors.iter().any(|supervisor| !supervisor.abort_handle.is_finished()) {
+            if let Some(result) = join_set.join_next().await {
+                propagate_panic(result);
+            }
+        }
+        for allocator in supervisors.iter().filter_map(|supervisor| supervisor.launcher.allocator()) {
+            allocator.hand_over();
+        }
         drop(context);
         self.stop_tx.send_replace(true);
         self.pause_tx.send_replace(false);

@@ -103,7 +103,9 @@ impl<'a> JournalFollower<'a> {
         mut download_events: mpsc::Receiver<DownloadEvent>,
         shutdown: &mut ShutdownReceiver,
     ) -> RunReport {
-        initial_events.into_iter().for_each(|event| self.handle_event(event));
+        for event in initial_events {
+            self.handle_event(event);
+        }
         let mut refreshes = interval(REFRESH_INTERVAL);
         refreshes.set_missed_tick_behavior(MissedTickBehavior::Skip);
         while !self.is_finished() {
@@ -132,7 +134,9 @@ impl<'a> JournalFollower<'a> {
         if let Some(error) = self.core.delivery_error.take().or(self.core.report.write_error.take()) {
             return RunReport { write_error: Some(error), ..self.core.detach().await };
         }
-        self.core.abandon().into_iter().for_each(|effect| self.apply_effect(effect));
+        for effect in self.core.abandon() {
+            self.apply_effect(effect);
+        }
         self.core.flush();
         self.core.finish_sinks(shutdown).await;
         self.core.stop_sinks().await;
@@ -189,9 +193,9 @@ impl<'a> JournalFollower<'a> {
                 JournalEntry::Timeline { ref event, .. } => {
                     self.core.report.has_retained_files |= matches!(event, TimelineEvent::FilesRetained { .. });
                     self.core.report.has_repeated_tasks |= matches!(event, TimelineEvent::RunsAgain { .. });
-                    Notification::from_warning(event)
-                        .iter()
-                        .for_each(|warning| self.core.observer.on_notification(warning));
+                    if let Some(warning) = &Notification::from_warning(event) {
+                        self.core.observer.on_notification(warning);
+                    }
                     self.core.append_notes([entry]);
                 }
                 JournalEntry::ManagerStarted { .. }

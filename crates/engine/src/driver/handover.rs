@@ -47,7 +47,9 @@ impl BatchDriver<'_> {
     pub(super) fn start_reading_values(&mut self, reply: ResponseSender) {
         self.abandon_handover();
         // Lift the limit on how far values are read ahead of the running tasks.
-        self.job_tasks.iter().for_each(|job| job.set_read_ahead_unbounded(true));
+        for job in &self.job_tasks {
+            job.set_read_ahead_unbounded(true);
+        }
         let now = Instant::now();
         self.handover = HandoverPhase::ReadingValues { reply, started_at: now, last_growth: (0, now) };
     }
@@ -140,7 +142,9 @@ impl BatchDriver<'_> {
         {
             let _ = reply.send(Err(Refusal::new("another handover has started")));
         }
-        self.job_tasks.iter().for_each(|job| job.set_read_ahead_unbounded(false));
+        for job in &self.job_tasks {
+            job.set_read_ahead_unbounded(false);
+        }
         self.handle_event(ManagerEvent::Drain { hosts: BTreeSet::new() });
     }
 
@@ -164,7 +168,9 @@ impl BatchDriver<'_> {
         tracing::info!("the handover was abandoned");
         self.pause_tx.send_replace(false);
         self.abandon_handover();
-        deferred_requests.into_iter().for_each(|envelope| self.on_request(envelope));
+        for envelope in deferred_requests {
+            self.on_request(envelope);
+        }
         false
     }
 

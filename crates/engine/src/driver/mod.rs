@@ -410,7 +410,9 @@ impl<'a> BatchDriver<'a> {
         self.stop_persistent_workers();
         self.core.refresh();
         let events = self.allocations.autoscale(&self.core.manager, Instant::now());
-        events.into_iter().for_each(|event| self.handle_event(event));
+        for event in events {
+            self.handle_event(event);
+        }
     }
 
     /// Starts a graceful shutdown. Returns true if the driver must exit immediately instead.

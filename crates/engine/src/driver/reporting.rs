@@ -75,10 +75,9 @@ impl BatchDriver<'_> {
     }
 
     fn notify_traffic(&mut self) {
-        self.timeline
-            .take_traffic_notifications()
-            .iter()
-            .for_each(|notification| self.core.observer.on_notification(notification));
+        for notification in &self.timeline.take_traffic_notifications() {
+            self.core.observer.on_notification(notification);
+        }
     }
 
     pub(super) fn record_timeline_events(&mut self, events: Vec<TimelineEvent>) {

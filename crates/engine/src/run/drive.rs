@@ -104,9 +104,9 @@ impl<'a> PreparedBatch<'a> {
             let committer = self.local_committer();
             let (mut sink_thread, kernel_outputs) = self.start_delivering_sinks(&committer, reporter)?;
             self.restore_tasks();
-            self.recovered
-                .unfinished_attempts()
-                .for_each(|(attempt, task)| sink_thread.on_attempt_started(attempt, task));
+            for (attempt, task) in self.recovered.unfinished_attempts() {
+                sink_thread.on_attempt_started(attempt, task);
+            }
             let config = ManagerConfig { is_follower: true, ..self.manager_config() };
             let job_tasks: Vec<_> = self.jobs.iter().map(|job| job.tasks.to_job_tasks()).collect();
             let specs = self.job_specs(&committer.versions.lock().order);

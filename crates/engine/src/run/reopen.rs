@@ -48,7 +48,9 @@ pub(super) fn reopen_tasks_and_services(
         if finished_tasks.is_empty() {
             break required_ids;
         }
-        finished_tasks.into_iter().for_each(|task| directory.reopen_task(recovered, task));
+        for task in finished_tasks {
+            directory.reopen_task(recovered, task);
+        }
     };
     for (task, state) in stopped_replicas.into_iter().filter(|(task, _)| required_ids.contains(&task.job)) {
         if state == TaskLifecycle::Failed {
@@ -72,10 +74,9 @@ pub(super) fn reopen_tasks(directory: &BatchDir, recovered: &mut RecoveredState,
     recovered
         .superseded_failures
         .retain(|task, outcome| partly_printed_results.contains(&(*task, outcome.attempt)) && spool.has_result(*task));
-    reopened_tasks
-        .into_iter()
-        .filter(|task| !recovered.superseded_failures.contains_key(task))
-        .for_each(|task| spool.remove_superseded(task, earlier_attempts.get(&task).copied()));
+    for task in reopened_tasks.into_iter().filter(|task| !recovered.superseded_failures.contains_key(task)) {
+        spool.remove_superseded(task, earlier_attempts.get(&task).copied());
+    }
     directory.reopen_tasks_without_results(recovered);
 }
 

@@ -124,7 +124,9 @@ mod tests {
             [2, 3].map(|total_slots| backlog.backpressure(&|| total_slots)),
             [Backpressure::All, Backpressure::Off]
         );
-        [2, 4, 9].into_iter().for_each(|index| backlog.set_held(task(index), true));
+        for index in [2, 4, 9] {
+            backlog.set_held(task(index), true);
+        }
         assert_eq!(backlog.backpressure(&|| 2), Backpressure::After(task(4)));
         backlog.remove(task(2));
         assert!(!backlog.may_cause_backpressure());

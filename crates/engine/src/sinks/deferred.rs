@@ -51,8 +51,9 @@ impl JobSink for DeferredSink {
         *finished_count += 1;
         if *finished_count == self.group_size {
             self.finished_count_by_group.remove(&group_index);
-            (group_index * self.group_size..(group_index + 1) * self.group_size)
-                .for_each(|index| self.spool.remove(TaskId { index, ..outcome.task }));
+            for index in group_index * self.group_size..(group_index + 1) * self.group_size {
+                self.spool.remove(TaskId { index, ..outcome.task });
+            }
         }
         Ok(())
     }

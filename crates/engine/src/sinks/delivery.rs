@@ -164,7 +164,9 @@ impl DeliveryLoop {
             }
             SinkCommand::Reopen(task) => self.reopen(task),
             SinkCommand::SetHostNames(host_names) => {
-                self.sinks.iter_mut().for_each(|sink| sink.set_host_names(&host_names));
+                for sink in &mut self.sinks {
+                    sink.set_host_names(&host_names);
+                }
             }
             SinkCommand::Finish(options) => {
                 let should_defer_to_resume = options.is_resumable && self.printer.is_some();
@@ -216,7 +218,9 @@ impl DeliveryLoop {
         }
         self.update_backlog(|backlog| {
             backlog.set_held(finished_task, !ready_tasks.contains(&finished_task));
-            ready_tasks.into_iter().for_each(|task| backlog.set_held(task, false));
+            for task in ready_tasks {
+                backlog.set_held(task, false);
+            }
         });
     }
 
@@ -230,7 +234,9 @@ impl DeliveryLoop {
 
     fn reopen(&mut self, task: TaskId) {
         self.sinks[task.job.0 as usize].reopen(task);
-        self.printer.iter_mut().for_each(|printer| printer.release_cursors(task));
+        if let Some(printer) = &mut self.printer {
+            printer.release_cursors(task);
+        }
         self.update_backlog(|backlog| backlog.remove(task));
         let _ = self.events.send(SinkEvent::Reopened(task));
     }

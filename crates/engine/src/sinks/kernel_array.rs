@@ -176,7 +176,9 @@ impl KernelArraySink {
         while let Some((_, run_index)) =
             self.pending_removals.pop_front_if(|(position, _)| *position <= durable_position)
         {
-            self.task_ids(run_index).for_each(|task| self.spool.remove(task));
+            for task in self.task_ids(run_index) {
+                self.spool.remove(task);
+            }
         }
     }
 

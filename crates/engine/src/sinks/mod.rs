@@ -251,7 +251,9 @@ impl SinkThread {
 
     /// Disables backpressure, so that the outcomes of stopped tasks arrive in time.
     pub(crate) fn lift_backlog_limits(&self) {
-        self.shared.backlog.iter().for_each(|backlog| lock(backlog).lift_limits());
+        if let Some(backlog) = &self.shared.backlog {
+            lock(backlog).lift_limits();
+        }
     }
 
     pub(crate) fn on_attempt_started(&mut self, attempt: AttemptId, task: TaskId) {

@@ -26,6 +26,8 @@ impl RetryableValues {
 
     /// Moves the values of a task that runs again back to its job. Does nothing if the job never released them.
     pub(crate) fn reopen(&mut self, index: u32) {
-        self.values_by_index.remove(&index).into_iter().for_each(|values| self.tasks.reopen(index, values));
+        if let Some(values) = self.values_by_index.remove(&index) {
+            self.tasks.reopen(index, values);
+        }
     }
 }

@@ -119,7 +119,9 @@ mod tests {
         assert_eq!((tally.upload(at(4)), tally.download(at(4))), (Some(expected), None));
         assert_eq!(tally.repeated_upload_time(at(4)), Some(Duration::from_secs(7)));
 
-        [0, 1].into_iter().for_each(|host| tally.add(at(5), HostId(host), TransferReport::default(), 0));
+        for host in [0, 1] {
+            tally.add(at(5), HostId(host), TransferReport::default(), 0);
+        }
         assert_eq!((tally.upload(at(9)), tally.busy_time(at(9))), (None, Duration::from_secs(5)));
     }
 

@@ -137,7 +137,9 @@ impl JobTasks for CommandTasks {
 
     fn append(&self, rows: &[Vec<Vec<u8>>]) {
         if let Some(table) = self.table() {
-            rows.iter().for_each(|values| table.add(Some(values.clone())));
+            for values in rows {
+                table.add(Some(values.clone()));
+            }
         }
     }
 

@@ -111,7 +111,9 @@ pub fn for_added_values(
 /// Returns the input files of a batch's services.
 pub fn for_services(batch: &Batch) -> RequiredInputs {
     let mut collector = InputCollector::new(&batch.root);
-    batch.jobs.iter().filter(|job| job.service.is_some()).for_each(|job| collector.add_array(job));
+    for job in batch.jobs.iter().filter(|job| job.service.is_some()) {
+        collector.add_array(job);
+    }
     collector.inputs
 }
 

@@ -105,7 +105,9 @@ pub fn skip_finished_tasks(
     let job_grown = ManagerRecord::JobGrown { job: MAP_JOB_ID, task_count };
     journal_entries.push(JournalEntry::Manager { record: job_grown, at_ms: now_ms() });
     directory.journal().append_and_flush(journal_entries.iter().cloned(), None);
-    journal_entries.into_iter().for_each(|entry| recovered.apply(entry, /* is_synced */ true));
+    for entry in journal_entries {
+        recovered.apply(entry, /* is_synced */ true);
+    }
     let failure_warning = failed_numbers.first().map(|first_number| {
         format!(
             "skipped {} that the job log lists as failed (first: task {first_number}); to run failed tasks again, \

@@ -156,7 +156,9 @@ impl RecoveredState {
     pub fn from_entries(entries: impl IntoIterator<Item = JournalEntry>) -> Self {
         let mut state = Self::default();
         let is_synced = true;
-        entries.into_iter().for_each(|entry| state.apply(entry, is_synced));
+        for entry in entries {
+            state.apply(entry, is_synced);
+        }
         state
     }
 
@@ -277,7 +279,9 @@ impl RecoveredState {
                     // An exit with these properties means that reading the parameter values failed. Older versions of
                     // Titan closed the job even in that case, so reopen it.
                     let jobs_with_inputs = self.jobs.iter_mut().filter(|(job, _)| self.job_inputs.contains_key(job));
-                    jobs_with_inputs.for_each(|(_, job)| job.is_closed = false);
+                    for (_, job) in jobs_with_inputs {
+                        job.is_closed = false;
+                    }
                 }
             }
         }
@@ -309,7 +313,11 @@ impl RecoveredState {
             ManagerRecord::Control { request, control } => {
                 self.controls.apply(request, &control);
                 match control {
-                    ControlCommand::Retry(tasks) => tasks.into_iter().for_each(|task| self.apply_retry(task)),
+                    ControlCommand::Retry(tasks) => {
+                        for task in tasks {
+                            self.apply_retry(task);
+                        }
+                    }
                     ControlCommand::DeclareDead(hosts) => {
                         self.assigned_attempts.retain(|_, (_, host)| !hosts.contains(host));
                     }

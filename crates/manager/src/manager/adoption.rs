@@ -91,7 +91,9 @@ impl Manager {
         let host = self.workers[&worker].host;
         let (known_task_attempts, unknown_task_attempts): (Vec<HeldAttempt>, Vec<HeldAttempt>) =
             offered_attempts.into_iter().partition(|offered_attempt| self.is_known_task(offered_attempt.task));
-        known_task_attempts.into_iter().for_each(|offered_attempt| self.adopt_attempt(worker, offered_attempt));
+        for offered_attempt in known_task_attempts {
+            self.adopt_attempt(worker, offered_attempt);
+        }
         match is_host_clean {
             true => self.mark_host_clean(host),
             false => self.stop_awaiting_host(host),

@@ -39,7 +39,9 @@ impl Manager {
             // the records that come next.
             _ if self.config.is_follower => {}
             ControlCommand::Cancel(tasks) => {
-                tasks.into_iter().for_each(|task| self.on_cancel_task(task, Some(CANCELLED_BY_USER)));
+                for task in tasks {
+                    self.on_cancel_task(task, Some(CANCELLED_BY_USER));
+                }
             }
             ControlCommand::Pause => self.recall_queued_attempts(|_, _| true),
             ControlCommand::Unpause => {}
@@ -48,14 +50,15 @@ impl Manager {
             ControlCommand::AddValues(_) => {}
             ControlCommand::Drain(_) | ControlCommand::Undrain(_) => self.apply_drain_change(),
             ControlCommand::DeclareDead(hosts) => {
-                hosts.into_iter().for_each(|host| self.declare_dead(host));
+                for host in hosts {
+                    self.declare_dead(host);
+                }
                 self.apply_drain_change();
             }
             ControlCommand::SetSlots(hosts, _) => {
-                self.workers
-                    .ids_where(|worker| hosts.contains(&worker.host))
-                    .into_iter()
-                    .for_each(|worker| self.apply_slot_override(worker));
+                for worker in self.workers.ids_where(|worker| hosts.contains(&worker.host)) {
+                    self.apply_slot_override(worker);
+                }
                 self.recall_queued_attempts(|_, host| hosts.contains(&host));
             }
         }

@@ -87,7 +87,9 @@ impl Manager {
             .any(|attempt| self.is_live(*attempt) && self.workers.is_on_healthy_worker(*attempt));
         self.workers.recall(dependent_attempts, &mut self.effects);
         if !is_in_use && !self.recovery.is_adopting() {
-            replicas.into_iter().for_each(|attempt| self.stop_for_replacement(attempt));
+            for attempt in replicas {
+                self.stop_for_replacement(attempt);
+            }
         }
     }
 

@@ -101,7 +101,9 @@ impl Manager {
     }
 
     pub(super) fn release_holds_where(&mut self, predicate: impl Fn(&TaskHold) -> bool) {
-        self.fencing.awaited_agents_where(predicate).into_iter().for_each(|agent| self.release_hold(agent));
+        for agent in self.fencing.awaited_agents_where(predicate) {
+            self.release_hold(agent);
+        }
     }
 
     /// Releases the tasks that were held for an agent, whose attempts can no longer be running.

@@ -19,7 +19,9 @@ impl Manager {
         self.workers.check_invariants(self.config.epoch);
         self.check_attempts();
         self.check_workers();
-        self.jobs.ids().flat_map(|job| self.jobs.tasks(job)).for_each(|task| self.check_task(task));
+        for task in self.jobs.ids().flat_map(|job| self.jobs.tasks(job)) {
+            self.check_task(task);
+        }
         for (host, _) in self.host_health.quarantined_hosts() {
             assert!(!self.is_host_needed(host), "{host:?} is quarantined, but is the best host for a queued task");
         }

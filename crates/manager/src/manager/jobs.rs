@@ -58,7 +58,9 @@ impl Manager {
                 // Dependent tasks beyond this job's last group will never get an upstream group.
                 let dependent_job = &self.jobs[dependent.job];
                 let unmatched_indexes = dependent_job.group_range(group_count).start..dependent_job.spec.task_count;
-                unmatched_indexes.for_each(|index| self.reevaluate_task(TaskId { job: dependent.job, index }));
+                for index in unmatched_indexes {
+                    self.reevaluate_task(TaskId { job: dependent.job, index });
+                }
             } else {
                 self.reevaluate_gate(dependent, job);
             }
@@ -95,7 +97,9 @@ impl Manager {
                     || self.jobs.has_row_errors(job, indexes.clone())
                     || self.jobs[job].per_task_dependencies().next().is_some() =>
             {
-                indexes.for_each(|index| self.reevaluate_task(TaskId { job, index }));
+                for index in indexes {
+                    self.reevaluate_task(TaskId { job, index });
+                }
             }
             DependencyGate::Open => {
                 self.queue.grow(job, indexes);

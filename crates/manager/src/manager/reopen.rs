@@ -96,7 +96,9 @@ impl Manager {
         if !self.jobs.allows_overlap(task) {
             // Any attempt that a worker still holds is being cancelled. The task must wait until it has stopped.
             let stopping_attempts = self.workers.attempts_where(|assignment| assignment.task == task);
-            stopping_attempts.into_iter().for_each(|attempt| self.fencing.add_stopping_attempt(task, attempt));
+            for attempt in stopping_attempts {
+                self.fencing.add_stopping_attempt(task, attempt);
+            }
         }
     }
 }

@@ -143,7 +143,9 @@ impl Manager {
     pub(super) fn broadcast_endpoints_hosted_by(&mut self, worker: WorkerId) {
         let jobs = self.workers.attempts_of(&self.workers[&worker]).map(|assignment| assignment.task.job);
         let services: BTreeSet<JobId> = jobs.filter(|job| self.services.contains(*job)).collect();
-        services.into_iter().for_each(|service| self.broadcast_endpoints(service));
+        for service in services {
+            self.broadcast_endpoints(service);
+        }
     }
 
     fn send_endpoints(&mut self, worker: WorkerId, service: JobId) {
@@ -297,7 +299,9 @@ impl Manager {
         self.jobs.fail_gate(job, cause);
         let is_waiting = |task: &TaskId| self.queue.contains(*task) || self.retries.is_delayed(*task);
         let waiting_tasks: Vec<TaskId> = self.jobs.tasks(job).filter(is_waiting).collect();
-        waiting_tasks.iter().for_each(|task| self.queue.remove(*task));
+        for task in &waiting_tasks {
+            self.queue.remove(*task);
+        }
         self.finish_blocked_tasks(waiting_tasks, cause);
     }
 }

@@ -70,7 +70,9 @@ impl Manager {
         // Skip replicas: a service shuts down only after the tasks that use it have finished.
         let tasks: Vec<TaskId> =
             assigned_tasks.chain(held_tasks).filter(|task| !self.services.contains(task.job)).collect();
-        tasks.into_iter().for_each(|task| self.on_cancel_task(task, None));
+        for task in tasks {
+            self.on_cancel_task(task, None);
+        }
         if self.shutdown.is_interrupted() {
             self.recovery.stop_awaiting_all();
             self.cancel_all_pending_tasks();

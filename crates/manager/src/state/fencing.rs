@@ -114,7 +114,9 @@ impl Fencing {
 
     /// Extends all holds by a time in which this process could not reach their hosts.
     pub(crate) fn discount_suspension(&mut self, duration: Duration) {
-        self.holds.values_mut().for_each(|hold| hold.expires_at = hold.expires_at + duration);
+        for hold in self.holds.values_mut() {
+            hold.expires_at = hold.expires_at + duration;
+        }
     }
 
     pub(crate) fn holds(&self) -> impl Iterator<Item = &TaskHold> {

@@ -159,7 +159,9 @@ impl HostTable {
 
     /// Excludes the time for which this process was suspended from all absences.
     pub(crate) fn discount_suspension(&mut self, suspension: Duration, now: Timestamp) {
-        self.absences.values_mut().for_each(|absence| absence.since = now.min(absence.since + suspension));
+        for absence in self.absences.values_mut() {
+            absence.since = now.min(absence.since + suspension);
+        }
     }
 
     /// Stops waiting for hosts that have been absent for at least `timeout` and have failed a launch. Returns true if

@@ -195,7 +195,9 @@ impl AttemptLog {
 
     /// Records that the running attempts have lasted until `now_ms`.
     pub(super) fn extend_running(&mut self, now_ms: u64) {
-        self.live.values().for_each(|index| self.records[index.0 as usize].end_ms = now_ms);
+        for index in self.live.values() {
+            self.records[index.0 as usize].end_ms = now_ms;
+        }
     }
 
     /// Records that the manager no longer waits for an attempt.
@@ -208,7 +210,9 @@ impl AttemptLog {
 
     pub(super) fn abandon_all(&mut self, at_ms: u64) {
         let ids: Vec<AttemptId> = self.live.keys().copied().collect();
-        ids.into_iter().for_each(|id| self.abandon(id, at_ms));
+        for id in ids {
+            self.abandon(id, at_ms);
+        }
     }
 
     /// Records that an attempt has failed. It counts as retried until its task fails.

@@ -124,7 +124,9 @@ mod tests {
     fn gap_between_runs_counts_as_pause() {
         let mut runs = ManagerRuns::default();
         runs.record_start(&"one".into(), 1_000);
-        [1_500, 3_000].iter().for_each(|at_ms| runs.record_event(*at_ms));
+        for at_ms in [1_500, 3_000] {
+            runs.record_event(at_ms);
+        }
         runs.record_start(&"two".into(), 10_000);
         runs.record_event(12_000);
         assert_eq!((runs.start_times_ms(), runs.paused_ms()), (vec![1_000, 10_000], 7_000));
@@ -137,7 +139,9 @@ mod tests {
         // A download writes a local start entry. The downloaded entries follow it, with their original times.
         runs.record_start(&"here".into(), 90_000);
         runs.record_start(&BootId::Replicated, 3_000);
-        [4_000, 80_000].iter().for_each(|at_ms| runs.record_event(*at_ms));
+        for at_ms in [4_000, 80_000] {
+            runs.record_event(at_ms);
+        }
         runs.record_download(DOWNLOADED_POSITION);
         assert!(runs.is_downloading());
         assert_eq!((runs.start_times_ms(), runs.paused_ms()), (vec![1_000, 3_000], 2_000));

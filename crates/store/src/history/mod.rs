@@ -111,7 +111,9 @@ impl BatchHistory {
                 self.feed_error = None;
                 self.set_jobs(jobs);
                 if should_retry_failed {
-                    self.tasks.unsuccessful().into_iter().for_each(|task| self.reopen(task));
+                    for task in self.tasks.unsuccessful() {
+                        self.reopen(task);
+                    }
                 }
             }
             JournalEntry::MoreJobs(jobs) => self.set_jobs([&self.jobs[..], &jobs].concat()),

@@ -107,6 +107,8 @@ fn rank_hosts(history: &BatchHistory) -> Vec<u64> {
     let mut hosts: Vec<HostId> = (0..history.host_names.len() as u32).map(HostId).collect();
     hosts.sort_by_key(|host| Reverse(history.host_name(*host)));
     let mut ranks = vec![0; hosts.len()];
-    hosts.iter().zip(0..).for_each(|(host, rank)| ranks[host.0 as usize] = rank);
+    for (host, rank) in hosts.iter().zip(0..) {
+        ranks[host.0 as usize] = rank;
+    }
     ranks
 }

@@ -65,7 +65,11 @@ impl HistoryReader {
             let (start_offset, file_bytes) = (self.read_bytes, file.metadata()?.len());
             let read_at = |offset, buffer: &mut [u8]| -> io::Result<()> { file.read_exact_at(buffer, offset) };
             let decode = |on_frame: FrameHandler<'_>| journal::read_from(start_offset, file_bytes, &read_at, on_frame);
-            let mut apply = |frame: Vec<JournalEntry>| frame.into_iter().for_each(|entry| self.history.apply(entry));
+            let mut apply = |frame: Vec<JournalEntry>| {
+                for entry in frame {
+                    self.history.apply(entry);
+                }
+            };
             match file_bytes.saturating_sub(start_offset) < MIN_PIPELINED_BYTES {
                 true => decode(&mut apply),
                 false => decode_on_second_thread(&decode, &mut apply),
@@ -98,7 +102,9 @@ impl HistoryReader {
     /// Records that no manager is running. If the last one was killed, its progress snapshot has its running attempts.
     pub fn mark_stopped(&mut self) {
         let orphaned_attempts = BatchProgress::orphaned_attempt_entries(&self.batch_dir, &self.history.host_names);
-        orphaned_attempts.into_iter().for_each(|entry| self.history.apply(entry));
+        for entry in orphaned_attempts {
+            self.history.apply(entry);
+        }
         self.history.end_manager_run();
     }
 }
@@ -125,7 +131,9 @@ fn decode_on_second_thread(
     };
     thread::scope(|scope| {
         let Ok(decoder) = thread::Builder::new().spawn_scoped(scope, decode_groups) else { return decode(apply) };
-        groups.into_iter().flatten().for_each(apply);
+        for group in groups.into_iter().flatten() {
+            apply(group);
+        }
         decoder.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
     })
 }

@@ -83,7 +83,9 @@ fn first_entries() -> [JournalEntry; 2] {
 
 fn history_of(entries: impl IntoIterator<Item = JournalEntry>) -> BatchHistory {
     let mut history = BatchHistory::default();
-    first_entries().into_iter().chain(entries).for_each(|entry| history.apply(entry));
+    for entry in first_entries().into_iter().chain(entries) {
+        history.apply(entry);
+    }
     history
 }
 

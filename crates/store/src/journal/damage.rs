@@ -35,7 +35,9 @@ impl LengthRecorder {
     pub(super) fn record(&self, synced_bytes: u64) {
         let length = synced_bytes.to_le_bytes();
         let bytes = [&length[..], &crc32fast::hash(&length).to_le_bytes()].concat();
-        self.0.iter().for_each(|file| _ = file.write_all_at(&bytes, 0));
+        if let Some(file) = &self.0 {
+            let _ = file.write_all_at(&bytes, 0);
+        }
     }
 }
 

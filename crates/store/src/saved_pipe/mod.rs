@@ -181,9 +181,9 @@ impl SavedPipe {
 
     /// Deletes the saved input of a batch that no longer needs it.
     pub(crate) fn remove(batch_dir: &Path) {
-        [PARTIAL_INPUT_FILE, COMPLETE_INPUT_FILE]
-            .into_iter()
-            .for_each(|name| drop(fs::remove_file(batch_dir.join(name))));
+        for name in [PARTIAL_INPUT_FILE, COMPLETE_INPUT_FILE] {
+            let _ = fs::remove_file(batch_dir.join(name));
+        }
     }
 
     fn with_state(name: &str, framing: PipeFraming, state: PipeState) -> Self {

@@ -231,7 +231,9 @@ impl Spool {
 
     /// Deletes the files of all unassigned results. Their stdout and stderr are retained for `titan logs`.
     pub fn remove_unassigned_files(&self) {
-        self.unassigned_files().for_each(|(attempt, path)| self.remove_unassigned_file(attempt, &path));
+        for (attempt, path) in self.unassigned_files() {
+            self.remove_unassigned_file(attempt, &path);
+        }
     }
 
     /// Returns the lengths of the unassigned results that are too large for a pack, and removes the files of the
@@ -293,11 +295,9 @@ impl Spool {
 
     /// Deletes an attempt's unassigned result, whether or not it is complete.
     pub fn discard(&self, attempt: AttemptId) {
-        if self.packs().retains_output {
-            self.open_attempt_result(attempt)
-                .into_iter()
-                .flatten()
-                .for_each(|result| self.retain_discarded(attempt, result));
+        let retains_output = self.packs().retains_output;
+        if retains_output && let Ok(Some(result)) = self.open_attempt_result(attempt) {
+            self.retain_discarded(attempt, result);
         }
         if !self.packs().discard(attempt) {
             let _ = fs::remove_file(self.attempt_file_path(attempt));

@@ -73,7 +73,9 @@ fn plan_batch(args: &RunArgs) -> Result<(Batch, KernelRun, Box<dyn KernelPlan>),
     let plan = plan_with_notice(&kernel_run, batch.output.verbosity.is_quiet())?;
     kernel_run.options.extend(plan.resolved_options().into_iter().map(|(name, value)| (name.to_owned(), value)));
     if !batch.output.verbosity.is_quiet() {
-        plan.notices().iter().for_each(|notice| print_stderr(&format!("titan: {notice}")));
+        for notice in &plan.notices() {
+            print_stderr(&format!("titan: {notice}"));
+        }
     }
     checks::check_image_formats(&*plan, &kernel_run)?;
     Ok((batch, kernel_run, plan))

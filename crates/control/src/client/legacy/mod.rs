@@ -354,7 +354,9 @@ impl FollowerLogSummary {
         loop {
             match receive_event(&mut self.connection).await? {
                 FollowEvent::Record(RecordHeader::Entries(entries), _) => {
-                    entries.into_iter().for_each(|entry| self.history.apply(entry));
+                    for entry in entries {
+                        self.history.apply(entry);
+                    }
                 }
                 FollowEvent::UpToDate => return Ok(self),
                 _ => {}

@@ -144,10 +144,9 @@ impl PrintSource {
                 return Ok(true);
             }
             PrintLayout::Lines { incomplete_lines } if self.is_complete => {
-                std::mem::take(incomplete_lines)
-                    .into_iter()
-                    .enumerate()
-                    .for_each(|(stream, rest)| self.push(stream, rest));
+                for (stream, rest) in std::mem::take(incomplete_lines).into_iter().enumerate() {
+                    self.push(stream, rest);
+                }
             }
             _ => {}
         }

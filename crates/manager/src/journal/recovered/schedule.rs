@@ -156,7 +156,9 @@ impl RecoveredSchedule {
             SavedState::Interrupted => {
                 self.is_interrupted = true;
                 // The user may fix the cause of the failure before resuming, so the retry should not be delayed.
-                self.retries.values_mut().for_each(|(retries, _)| retries.remaining_delay = Duration::ZERO);
+                for (retries, _) in self.retries.values_mut() {
+                    retries.remaining_delay = Duration::ZERO;
+                }
             }
             SavedState::ReplicaReady { task, attempt, endpoint } => {
                 let service = self.service_mut(task.job);
@@ -223,7 +225,9 @@ impl RecoveredSchedule {
 
     /// Lets services that were shut down start again, because reopened tasks may need them.
     pub(super) fn reopen_services(&mut self) {
-        self.services.values_mut().for_each(|service| service.shutdown_decision = None);
+        for service in self.services.values_mut() {
+            service.shutdown_decision = None;
+        }
     }
 
     /// Clears the decisions that ended the batch, because the user is running it again.

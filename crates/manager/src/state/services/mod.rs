@@ -101,7 +101,9 @@ impl ServiceTable {
             let unreachable_replicas = recovery.outdated_replicas(job);
             let RecoveredService { endpoints, mut ready_since, update, shutdown_decision } =
                 recovery.schedule_mut().services.remove(&job).unwrap_or_default();
-            ready_since.values_mut().for_each(|(_, since)| *since = now.min(*since));
+            for (_, since) in ready_since.values_mut() {
+                *since = now.min(*since);
+            }
             let service = ManagedService {
                 min_ready: service_spec.min_ready as usize,
                 may_have_unjournaled_endpoints: epoch > Epoch(1) && endpoints.is_empty(),

@@ -124,7 +124,9 @@ impl WorkerTable {
         let suspension = self.suspension(now, interval);
         self.last_tick = Some(now);
         let suspension = suspension?;
-        self.workers.values_mut().for_each(|worker| worker.last_seen = now.min(worker.last_seen + suspension));
+        for worker in self.workers.values_mut() {
+            worker.last_seen = now.min(worker.last_seen + suspension);
+        }
         Some(suspension)
     }
 
@@ -207,7 +209,9 @@ impl WorkerTable {
 
     /// Forces a job's definition to be resent to each worker with its next attempt.
     pub(crate) fn forget_job(&mut self, job: JobId) {
-        self.workers.values_mut().for_each(|worker| _ = worker.known_jobs.remove(&job));
+        for worker in self.workers.values_mut() {
+            worker.known_jobs.remove(&job);
+        }
     }
 
     /// Modifies a worker, if it exists, and updates its position in the order. `modify` must not change
