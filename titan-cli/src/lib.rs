@@ -33,11 +33,14 @@ pub fn main() -> ExitCode {
     if let Err(error) = titan_control::diagnostics::log_to_stderr() {
         return ExitCode::from(report_error(&CliError::new(exit::USAGE, error)));
     }
-    let result = panic::catch_unwind(|| match commands::is_version_requested() {
-        true => commands::print_version(),
-        false => commands::parser::parse(background::user_args())
-            .map_err(|error| commands::print_clap_error(&error))
-            .and_then(Cli::run),
+    let result = panic::catch_unwind(|| {
+        if commands::is_version_requested() {
+            commands::print_version()
+        } else {
+            commands::parser::parse(background::user_args())
+                .map_err(|error| commands::print_clap_error(&error))
+                .and_then(Cli::run)
+        }
     });
     let code = match result {
         Ok(Ok(code)) => code,

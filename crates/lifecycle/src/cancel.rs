@@ -296,9 +296,10 @@ impl BatchHandle {
         let display_name = |host: &&Host| host.pool().map_or_else(|| host.name.clone(), |pool| pool.name);
         let mut names: Vec<String> = unreachable_hosts.iter().map(display_name).collect();
         names.dedup();
-        let retry_hint = match unreachable_hosts.iter().any(|host| host.pool().is_some()) {
-            true => format!("\n  to cancel its jobs or pods sooner, run again: {}", self.stored.command("cancel")),
-            false => String::new(),
+        let retry_hint = if unreachable_hosts.iter().any(|host| host.pool().is_some()) {
+            format!("\n  to cancel its jobs or pods sooner, run again: {}", self.stored.command("cancel"))
+        } else {
+            String::new()
         };
         let names: Vec<&str> = names.iter().map(String::as_str).collect();
         let lease = longest_lease(&opened.specification.batch, &opened.recovered, &names);

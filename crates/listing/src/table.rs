@@ -72,9 +72,10 @@ impl TextTable {
                 shorten_end(text, cell_start, width);
             }
             let padding = &PADDING[..width.min(MAX_PADDED_WIDTH).saturating_sub(display_width(&text[cell_start..]))];
-            match column.is_numeric() {
-                true => text.insert_str(cell_start, padding),
-                false => text.push_str(padding),
+            if column.is_numeric() {
+                text.insert_str(cell_start, padding);
+            } else {
+                text.push_str(padding);
             }
             text.push_str(SEPARATOR);
         }

@@ -111,9 +111,10 @@ impl DetachRecord {
             Self::leftover_files(batch_dir).into_iter().find(|(_, leftover)| leftover.secret == self.secret);
         let name =
             existing_file.map_or_else(|| format!("{LEFTOVER_FILE_PREFIX}-{:016x}.json", self.secret), |(name, _)| name);
-        let _ = match replicas.is_empty() {
-            true => fs::remove_file(batch_dir.join(name)),
-            false => Self { replicas, workers: Vec::new(), ..self.clone() }.write_as(batch_dir, &name),
+        let _ = if replicas.is_empty() {
+            fs::remove_file(batch_dir.join(name))
+        } else {
+            Self { replicas, workers: Vec::new(), ..self.clone() }.write_as(batch_dir, &name)
         };
     }
 

@@ -14,9 +14,10 @@ use crate::{BatchStore, lock, saved_output};
 
 /// Returns the command line that runs `subcommand` on the store in `store_dir`.
 pub fn store_command(store_dir: &Path, subcommand: &str) -> String {
-    match BatchStore::locate(None).is_ok_and(|default_store| default_store.dir == store_dir) {
-        true => format!("titan {subcommand}"),
-        false => format!("titan {subcommand} --batch-dir {}", quote_path_for_message(store_dir)),
+    if BatchStore::locate(None).is_ok_and(|default_store| default_store.dir == store_dir) {
+        format!("titan {subcommand}")
+    } else {
+        format!("titan {subcommand} --batch-dir {}", quote_path_for_message(store_dir))
     }
 }
 
@@ -95,9 +96,10 @@ pub fn check_hosts_command(batch: &Batch) -> Option<String> {
 /// Makes `command` run in the directory in which the batch was started, on which its relative paths and the default
 /// cluster file depend.
 fn in_working_dir(batch: &Batch, command: &str) -> String {
-    match std::env::current_dir().is_ok_and(|current_dir| current_dir == batch.working_dir) {
-        true => command.to_owned(),
-        false => format!("cd {} && {command}", quote_path_for_message(&batch.working_dir)),
+    if std::env::current_dir().is_ok_and(|current_dir| current_dir == batch.working_dir) {
+        command.to_owned()
+    } else {
+        format!("cd {} && {command}", quote_path_for_message(&batch.working_dir))
     }
 }
 

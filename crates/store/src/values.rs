@@ -119,9 +119,10 @@ fn open_source(
 
 fn open_file(base_dir: &Path, path: &Path) -> io::Result<BufReader<File>> {
     let file = File::open(base_dir.join(path))?;
-    match file.metadata().is_ok_and(|metadata| metadata.is_dir()) {
-        true => Err(io::ErrorKind::IsADirectory.into()),
-        false => Ok(BufReader::new(file)),
+    if file.metadata().is_ok_and(|metadata| metadata.is_dir()) {
+        Err(io::ErrorKind::IsADirectory.into())
+    } else {
+        Ok(BufReader::new(file))
     }
 }
 

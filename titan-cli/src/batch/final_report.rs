@@ -146,12 +146,12 @@ impl FinalReport<'_> {
             self.resume_hint()
         };
         let has_only_services = batch.jobs.iter().all(|job| job.service.is_some());
-        progress.print_info(&match has_only_services && !is_cancelled {
-            true => {
-                format!("all services have stopped; restart them with: {}", self.presenter.format_command("resume"))
-            }
-            false => format!("interrupted: {completed} of {total} done; {hint}"),
-        });
+        let message = if has_only_services && !is_cancelled {
+            format!("all services have stopped; restart them with: {}", self.presenter.format_command("resume"))
+        } else {
+            format!("interrupted: {completed} of {total} done; {hint}")
+        };
+        progress.print_info(&message);
     }
 
     /// Reports that some tasks were not run because their values could not be read, and suggests how to continue.

@@ -54,9 +54,10 @@ pub(super) fn run(args: &FetchArgs) -> Result<u8, CliError> {
     let (handle, selector) = frontend::find_batch_and_task(&args.storage, args.batch.as_deref(), args.task.as_deref())?;
     let stored = &handle.stored;
     let specification = stored.current_specification(&legacy_format::convert)?;
-    let cluster = match args.hosts.to_request().specifies_hosts() {
-        true => args.hosts.select()?.cluster,
-        false => current_cluster_of_batch(&specification.batch, handle.known_hosts()),
+    let cluster = if args.hosts.to_request().specifies_hosts() {
+        args.hosts.select()?.cluster
+    } else {
+        current_cluster_of_batch(&specification.batch, handle.known_hosts())
     };
     // For a detached batch, this downloads the journal to a temporary directory.
     let local_copy = handle.current_state()?;
@@ -125,9 +126,10 @@ fn print_outcome_text(
         print_stderr(&format!("error: {}", printable(error)));
     }
     if fetched_attempts.is_empty() && existing_dirs.is_empty() && errors.is_empty() {
-        let reason = match has_skipped_attempts {
-            true => "only failed attempts of completed tasks have left files; to get them, name the task".to_owned(),
-            false => format!("found no kept files of batch {batch_id}"),
+        let reason = if *has_skipped_attempts {
+            "only failed attempts of completed tasks have left files; to get them, name the task".to_owned()
+        } else {
+            format!("found no kept files of batch {batch_id}")
         };
         print_stderr(&format!("titan: nothing to download: {reason}"));
     }

@@ -86,16 +86,17 @@ pub(super) fn run(args: &HostsArgs) -> Result<u8, CliError> {
     if !args.json {
         crate::stdio::print_stderr(&format!("titan: {}", summary.as_deref().unwrap_or(DEFAULT_HOST_SUMMARY)));
     }
-    let survey = match args.check_detach && cluster.hosts.iter().any(|host| host.reach != Reach::Local) {
-        true => Some(titan_engine::runtime::block_on(async {
+    let survey = if args.check_detach && cluster.hosts.iter().any(|host| host.reach != Reach::Local) {
+        Some(titan_engine::runtime::block_on(async {
             let mut signals = SignalListener::install()?;
             let mut print_notice = |line: &str| crate::stdio::print_stderr(&format!("titan: {line}"));
             tokio::select! {
                 survey = survey_connectivity(&cluster, &mut print_notice) => Ok(survey?),
                 reason = signals.next() => Err(CliError::silent(exit::for_shutdown(reason))),
             }
-        })?),
-        false => None,
+        })?)
+    } else {
+        None
     };
     probe_and_print(&cluster, args.json, survey.as_ref())
 }
@@ -109,20 +110,19 @@ pub(super) fn probe_and_print(
 ) -> Result<u8, CliError> {
     let results = probe_each_host(cluster)?;
     let usable_count = results.iter().filter(|(_, result)| result.is_ok()).count();
-    match as_json {
-        true => {
-            let survey_json = survey.map(|ConnectivitySurvey { unreachable_peers, manager_host_names }| {
-                // `lacks` is the former name of `unreachable`, kept for compatibility.
-                let hosts: Vec<Value> = unreachable_peers
-                    .iter()
-                    .map(|(host, peers)| json!({"host": host, "unreachable": peers, "lacks": peers}))
-                    .collect();
-                json!({"managers": manager_host_names, "hosts": hosts})
-            });
-            let hosts: Vec<Value> = results.iter().map(host_json).collect();
-            crate::stdio::print_json("hosts", json!({"hosts": hosts, "detached": survey_json}))?
-        }
-        false => print(format_table(&results) + &survey.map(format_survey).unwrap_or_default())?,
+    if as_json {
+        let survey_json = survey.map(|ConnectivitySurvey { unreachable_peers, manager_host_names }| {
+            // `lacks` is the former name of `unreachable`, kept for compatibility.
+            let hosts: Vec<Value> = unreachable_peers
+                .iter()
+                .map(|(host, peers)| json!({"host": host, "unreachable": peers, "lacks": peers}))
+                .collect();
+            json!({"managers": manager_host_names, "hosts": hosts})
+        });
+        let hosts: Vec<Value> = results.iter().map(host_json).collect();
+        crate::stdio::print_json("hosts", json!({"hosts": hosts, "detached": survey_json}))?
+    } else {
+        print(format_table(&results) + &survey.map(format_survey).unwrap_or_default())?
     };
     Ok(match usable_count {
         usable_count if usable_count == results.len() => exit::SUCCESS,

@@ -35,9 +35,10 @@ const MAX_SUGGESTED_HOSTS: usize = 100;
 
 pub(super) fn run(args: &InitArgs) -> Result<u8, CliError> {
     let suggested_hosts = read_ssh_config_hosts();
-    let text = match args.hosts.is_empty() {
-        true => render_cluster_file(&suggested_hosts, "# "),
-        false => render_cluster_file(&expand_and_validate_hosts(&args.hosts)?, ""),
+    let text = if args.hosts.is_empty() {
+        render_cluster_file(&suggested_hosts, "# ")
+    } else {
+        render_cluster_file(&expand_and_validate_hosts(&args.hosts)?, "")
     };
     // Validate the text before writing it. `Trust::Named` allows every key, as for a file passed with `--cluster`.
     let cluster = Cluster::parse(&text, Path::new(CLUSTER_FILE), Trust::Named)?;
@@ -67,9 +68,10 @@ pub(super) fn run(args: &InitArgs) -> Result<u8, CliError> {
 
 /// Returns the command line that checks the hosts in [`CLUSTER_FILE`], over which `TITAN_CLUSTER` takes precedence.
 fn check_command() -> String {
-    match std::env::var_os("TITAN_CLUSTER").is_some_and(|path| !path.is_empty()) {
-        true => format!("titan hosts --cluster {CLUSTER_FILE}"),
-        false => "titan hosts".to_owned(),
+    if std::env::var_os("TITAN_CLUSTER").is_some_and(|path| !path.is_empty()) {
+        format!("titan hosts --cluster {CLUSTER_FILE}")
+    } else {
+        "titan hosts".to_owned()
     }
 }
 
@@ -91,9 +93,10 @@ fn expand_and_validate_hosts(hosts: &[String]) -> Result<Vec<String>, CliError> 
 fn render_cluster_file(hosts: &[String], line_prefix: &str) -> String {
     let mut text = String::from("# Hosts for batches started from this directory. Check them with `titan hosts`.\n\n");
     for host in hosts {
-        let connection_setting = match host == LOCAL_HOST_SHORTHAND {
-            true => "local = true".to_owned(),
-            false => format!("ssh = {}", toml::Value::String(host.clone())),
+        let connection_setting = if host == LOCAL_HOST_SHORTHAND {
+            "local = true".to_owned()
+        } else {
+            format!("ssh = {}", toml::Value::String(host.clone()))
         };
         text.push_str(&format!("{line_prefix}[[host]]\n{line_prefix}{connection_setting}\n\n"));
     }

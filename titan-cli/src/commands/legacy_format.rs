@@ -193,9 +193,10 @@ impl LegacyBatchRecord {
     ) -> Result<ValueLists, CliError> {
         let value_options = &args.values;
         let uses_current_rules = batch_dir.join(CURRENT_RULES_MARKER_FILE).exists();
-        let read_options = match uses_current_rules {
-            true => lists::parse_read_options(value_options)?,
-            false => ValueReadOptions {
+        let read_options = if uses_current_rules {
+            lists::parse_read_options(value_options)?
+        } else {
+            ValueReadOptions {
                 delimiter: lists::parse_delimiter(value_options, /* has_columns */ false)?,
                 skips_empty_values: value_options.no_run_if_empty,
                 column_format: None,
@@ -203,7 +204,7 @@ impl LegacyBatchRecord {
                 rows_per_task: value_options.max_args.map_or(1, |count| count.max(1) as usize),
                 links_all_sources: value_options.link,
                 ..ValueReadOptions::default()
-            },
+            }
         };
         // The command line names only files. Restore the sources that were actually pipes: a pipe was either read in
         // full and stored in this record, or streamed while the batch ran. Only a single, unshuffled source can stream.

@@ -188,9 +188,10 @@ fn report_nothing_to_resume(store: &BatchStore, should_retry_failed: bool) -> Re
         batches.iter().find_map(|batch| Some((BatchOwner::detect(&batch.path).process()?.clone(), batch)))
     {
         let message = format!("no batch to resume: batch {} is already being run by {owner_process}", batch.id);
-        let hint = match should_retry_failed {
-            true => format!("retry its failed tasks while it runs: {}", batch.command("retry")),
-            false => format!("follow its progress: {}", batch.command("status -f")),
+        let hint = if should_retry_failed {
+            format!("retry its failed tasks while it runs: {}", batch.command("retry"))
+        } else {
+            format!("follow its progress: {}", batch.command("status -f"))
         };
         return Err(CliError::with_hint(exit::USAGE, message, hint));
     }

@@ -177,10 +177,12 @@ impl RaftGroup {
                     should_announce_handover |= was_unaware_of_handover;
                     // Time spent at password prompts normally extends the deadline. Once the leader has responded, use
                     // a fixed deadline instead.
-                    deadline = deadline.min(match is_leader(&status) {
-                        true => LaunchDeadline::fixed(GRACE_PERIOD_AFTER_LEADER_REPLY),
-                        false => LaunchDeadline::after(GRACE_PERIOD_AFTER_FOLLOWER_REPLY),
-                    });
+                    let grace_deadline = if is_leader(&status) {
+                        LaunchDeadline::fixed(GRACE_PERIOD_AFTER_LEADER_REPLY)
+                    } else {
+                        LaunchDeadline::after(GRACE_PERIOD_AFTER_FOLLOWER_REPLY)
+                    };
+                    deadline = deadline.min(grace_deadline);
                     if let Some(spare_connection) = responses.add(connection, status) {
                         self.idle_connections.insert(spare_connection);
                     }

@@ -181,9 +181,10 @@ impl AgentConnection {
             let read = async {
                 self.throttle.wait_until_ready().await;
                 // A few compressed bytes can hold much output, which must not bypass the throttle.
-                match self.has_undecoded_frames {
-                    true => Ok(0),
-                    false => transferred_byte_count(reader.read_buf(self.decoder.read_buffer(READ_BUFFER_BYTES)).await),
+                if self.has_undecoded_frames {
+                    Ok(0)
+                } else {
+                    transferred_byte_count(reader.read_buf(self.decoder.read_buffer(READ_BUFFER_BYTES)).await)
                 }
             };
             let wakeup = tokio::select! {

@@ -113,9 +113,10 @@ impl HostSupervisor {
             stop_rx: context.stop_rx.clone(),
             can_store_results: hello.version >= STORED_RESULTS_VERSION,
         };
-        let held_attempts = match adopts_attempts {
-            true => self.read_held_attempts(&mut connection, &mut link, session_id).await,
-            false => Ok(Vec::new()),
+        let held_attempts = if adopts_attempts {
+            self.read_held_attempts(&mut connection, &mut link, session_id).await
+        } else {
+            Ok(Vec::new())
         };
         let held_attempts = match held_attempts {
             Ok(held_attempts) => held_attempts,

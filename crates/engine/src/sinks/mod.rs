@@ -264,10 +264,7 @@ impl SinkThread {
 
     /// Deletes the output of an attempt. If output is printed live, the remaining output is printed first.
     pub(crate) fn discard_attempt(&mut self, attempt: AttemptId) {
-        match self.is_live {
-            true => self.enqueue(SinkCommand::AttemptDiscarded(attempt)),
-            false => self.spool.discard(attempt),
-        }
+        if self.is_live { self.enqueue(SinkCommand::AttemptDiscarded(attempt)) } else { self.spool.discard(attempt) }
     }
 
     /// Prints the new lines of running attempts, if output is printed live.

@@ -265,11 +265,11 @@ impl FileSummary {
         let unwritten_messages = self.report.blocked_outputs.iter().map(|(task, path, reason)| {
             format!("did not write {} of task {}: {}", display(path), naming.id(*task), printable(reason))
         });
-        let overflow_text = match self.report.conflicts.iter().any(|conflict| conflict.other_task.is_some()) {
-            true => {
-                "saved under another name\n  hint: give each task its own directory, or declare only the outputs that you need"
-            }
-            false => "saved under another name",
+        let overflow_text = if self.report.conflicts.iter().any(|conflict| conflict.other_task.is_some()) {
+            "saved under another name\n  hint: give each task its own directory, or declare only the outputs that \
+             you need"
+        } else {
+            "saved under another name"
         };
         [truncate_list(conflict_messages, overflow_text), truncate_list(unwritten_messages, "not written")].concat()
     }

@@ -94,9 +94,10 @@ impl Manager {
         for offered_attempt in known_task_attempts {
             self.adopt_attempt(worker, offered_attempt);
         }
-        match is_host_clean {
-            true => self.mark_host_clean(host),
-            false => self.stop_awaiting_host(host),
+        if is_host_clean {
+            self.mark_host_clean(host);
+        } else {
+            self.stop_awaiting_host(host);
         }
         let mut stopping_attempts = BTreeSet::new();
         for HeldAttempt { attempt, task, state, .. } in unknown_task_attempts {
@@ -244,9 +245,10 @@ impl Manager {
 
     /// Returns the stop request, if any, that a running attempt missed while its host was disconnected.
     fn missed_stop_message(&self, task: TaskId, attempt: AttemptId) -> Option<ToAgent> {
-        match self.services.contains(task.job) {
-            true => (!self.services.is_running(task.job)).then_some(ToAgent::Retire { attempt }),
-            false => self.is_stopping_running_tasks().then_some(ToAgent::Cancel { attempt }),
+        if self.services.contains(task.job) {
+            (!self.services.is_running(task.job)).then_some(ToAgent::Retire { attempt })
+        } else {
+            self.is_stopping_running_tasks().then_some(ToAgent::Cancel { attempt })
         }
     }
 

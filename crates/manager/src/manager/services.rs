@@ -280,9 +280,10 @@ impl Manager {
 
     /// Finishes a replica of a retired service after its host was lost. The replica fails if it had output files.
     pub(super) fn finish_lost_replica(&mut self, task: TaskId) {
-        match self.jobs[task.job].spec.commits_outputs {
-            true => self.fail_task(task, OUTPUTS_LOST_REASON.to_owned(), None),
-            false => self.complete_stopped_replica(task),
+        if self.jobs[task.job].spec.commits_outputs {
+            self.fail_task(task, OUTPUTS_LOST_REASON.to_owned(), None);
+        } else {
+            self.complete_stopped_replica(task);
         }
     }
 

@@ -134,10 +134,11 @@ impl Manager {
     fn stop_batch(&mut self, reason: StopReason) {
         self.shutdown.stop(reason);
         self.cancel_all_pending_tasks();
-        match self.is_stopping_running_tasks() {
-            true => self.cancel_live_attempts(),
+        if self.is_stopping_running_tasks() {
+            self.cancel_live_attempts();
+        } else {
             // Take back the attempts that are queued on workers, so that no more tasks start.
-            false => self.workers.recall(self.workers.attempts_where(|_| true), &mut self.effects),
+            self.workers.recall(self.workers.attempts_where(|_| true), &mut self.effects);
         }
     }
 

@@ -206,9 +206,10 @@ impl Manager {
             .filter(|worker| worker.capacity.satisfies(&constraints_only))
             .max_by_key(cores_then_memory);
         let largest_worker = largest_matching_worker.or_else(|| self.workers.values().max_by_key(cores_then_memory));
-        let detail = largest_worker.map_or_else(String::new, |worker| match *request == constraints_only {
-            true => format!("; for example, one host has the labels {}", format_labels(&worker.capacity)),
-            false => {
+        let detail = largest_worker.map_or_else(String::new, |worker| {
+            if *request == constraints_only {
+                format!("; for example, one host has the labels {}", format_labels(&worker.capacity))
+            } else {
                 let name_clause =
                     worker.capacity.labels.get("name").map_or_else(String::new, |name| format!(", {name},"));
                 format!("; the largest host{name_clause} has {}", format_capacity(&worker.capacity, request))
@@ -232,10 +233,10 @@ pub(super) fn format_request(request: &ResourceRequest) -> String {
     let gpus = (request.gpu_thousandths > 0)
         .then(|| format_gpus(f64::from(request.gpu_thousandths) / f64::from(THOUSANDTHS_PER_GPU)));
     // A service's fixed port is a custom resource named "port <number>", whose quantity is not shown.
-    let resources = request.resources.iter().map(|(name, quantity)| match name.starts_with("port ") {
-        true => name.clone(),
-        false => format!("{name}={quantity}"),
-    });
+    let resources = request
+        .resources
+        .iter()
+        .map(|(name, quantity)| if name.starts_with("port ") { name.clone() } else { format!("{name}={quantity}") });
     let constraints = (!request.constraints.is_empty()).then(|| {
         let clauses: Vec<String> = request.constraints.iter().map(format_constraint).collect();
         format!("where {}", clauses.join(","))
@@ -244,10 +245,8 @@ pub(super) fn format_request(request: &ResourceRequest) -> String {
 }
 
 fn format_labels(capacity: &WorkerCapacity) -> String {
-    let format_label = |(label, value): (&String, &String)| match value.is_empty() {
-        true => label.clone(),
-        false => format!("{label}={value}"),
-    };
+    let format_label =
+        |(label, value): (&String, &String)| if value.is_empty() { label.clone() } else { format!("{label}={value}") };
     capacity.labels.iter().map(format_label).collect::<Vec<_>>().join(",")
 }
 

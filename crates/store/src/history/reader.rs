@@ -70,9 +70,10 @@ impl HistoryReader {
                     self.history.apply(entry);
                 }
             };
-            match file_bytes.saturating_sub(start_offset) < MIN_PIPELINED_BYTES {
-                true => decode(&mut apply),
-                false => decode_on_second_thread(&decode, &mut apply),
+            if file_bytes.saturating_sub(start_offset) < MIN_PIPELINED_BYTES {
+                decode(&mut apply)
+            } else {
+                decode_on_second_thread(&decode, &mut apply)
             }
         };
         let to_error = |error| Error::local(format!("cannot read the batch state: {}: {error}", path.display()));

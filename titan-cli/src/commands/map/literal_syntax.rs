@@ -24,9 +24,10 @@ pub(super) fn find_warnings(args: &MapArgs, parser: &TemplateParser<'_>) -> Vec<
     ];
     let path_warnings = paths.into_iter().filter_map(|(option, path, hint)| {
         let path = path?;
-        let problem = match has_placeholder(path.as_os_str().as_bytes()) {
-            true => format!("placeholders are not replaced in this path; {hint}"),
-            false => describe_special_path(option, path)?.to_owned(),
+        let problem = if has_placeholder(path.as_os_str().as_bytes()) {
+            format!("placeholders are not replaced in this path; {hint}")
+        } else {
+            describe_special_path(option, path)?.to_owned()
         };
         Some(format!("{option} {}: {problem}", printable(&path.to_string_lossy())))
     });

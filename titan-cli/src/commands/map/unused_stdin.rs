@@ -41,9 +41,10 @@ pub(super) fn find_warning(args: &MapArgs, command: &[OsString], sources: &[List
         }
         _ => false,
     };
-    let hint = match args.process.each_host {
-        true => "to pass it to the command on every host, add --stdin -",
-        false => "to read values from it, add ':::: -'; to pass it to every task, add --stdin -",
+    let hint = if args.process.each_host {
+        "to pass it to the command on every host, add --stdin -"
+    } else {
+        "to read values from it, add ':::: -'; to pass it to every task, add --stdin -"
     };
     has_input.then(|| format!("the input on stdin is ignored; {hint}"))
 }

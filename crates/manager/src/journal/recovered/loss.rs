@@ -24,10 +24,13 @@ pub(crate) struct JournalLoss {
 
 impl JournalLoss {
     pub(super) fn new(state: &RecoveredState) -> Self {
-        let defined_task_count = |job| match state.is_closed(job) {
-            true => state.task_count(job),
-            // This leaves out the task that stands for unread rows.
-            false => state.count_tasks_with_values(job),
+        let defined_task_count = |job| {
+            if state.is_closed(job) {
+                state.task_count(job)
+            } else {
+                // This leaves out the task that stands for unread rows.
+                state.count_tasks_with_values(job)
+            }
         };
         Self {
             last_epoch: state.epoch,

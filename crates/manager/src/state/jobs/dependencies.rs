@@ -225,9 +225,10 @@ impl JobTable {
     pub(crate) fn describe_failure(&self, task: TaskId) -> String {
         let state_name = if self[task].state == TaskState::Failed { "FAILED" } else { "CANCELLED" };
         let JobSpec { name, group_size, task_count, .. } = &self[task.job].spec;
-        match task_count > group_size {
-            true => format!("task {name}:{} {state_name}", u64::from(task.index / group_size) + 1),
-            false => format!("task {name} {state_name}"),
+        if task_count > group_size {
+            format!("task {name}:{} {state_name}", u64::from(task.index / group_size) + 1)
+        } else {
+            format!("task {name} {state_name}")
         }
     }
 }
