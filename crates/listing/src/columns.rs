@@ -43,10 +43,14 @@ impl TaskColumn {
     /// Appends a task's cell to `text`, with control characters escaped. The cell is empty if nothing is known.
     pub fn write(self, task: &TaskView<'_>, text: &mut String) {
         match self {
-            Self::Id => _ = write!(text, "{}", task.id()),
+            Self::Id => {
+                let _ = write!(text, "{}", task.id());
+            }
             Self::State => text.push_str(task.state.as_str()),
             Self::Host => push_printable_str(text, task.host_name().unwrap_or_default()),
-            Self::Attempts => _ = write!(text, "{}", task.attempt_count()),
+            Self::Attempts => {
+                let _ = write!(text, "{}", task.attempt_count());
+            }
             Self::Duration => text.extend(task.run_time_us().map(Duration::from_micros).map(human_duration)),
             Self::Memory => text
                 .extend(task.process().map(|process| process.max_rss_bytes).filter(|bytes| *bytes > 0).map(human_size)),

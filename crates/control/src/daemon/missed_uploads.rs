@@ -113,7 +113,9 @@ pub(super) async fn catch_up(daemon: &Daemon) {
         }
         while let Some(Ok((id, stream))) = connections.join_next().await {
             match async { fetch(daemon, stream?).await }.await {
-                Ok(()) => drop(up_to_date_with.insert(id)),
+                Ok(()) => {
+                    up_to_date_with.insert(id);
+                }
                 Err(error) => tracing::debug!(%error, "cannot fetch missed uploads"),
             }
             if is_majority(&up_to_date_with) {

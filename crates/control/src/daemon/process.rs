@@ -188,7 +188,9 @@ async fn accept_clients(listener: UnixListener, clients: mpsc::Sender<BoxedStrea
     loop {
         let accepted = listener.accept().await.and_then(|(stream, _)| stream.into_std());
         match accepted.ok().filter(is_same_user).map(tokio::net::UnixStream::from_std) {
-            Some(Ok(stream)) => drop(clients.send(Box::new(stream)).await),
+            Some(Ok(stream)) => {
+                let _ = clients.send(Box::new(stream)).await;
+            }
             _ => tokio::time::sleep(RETRY_DELAY).await,
         }
     }

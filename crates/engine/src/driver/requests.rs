@@ -44,7 +44,9 @@ impl BatchDriver<'_> {
                 self.uncommitted_requests.push_back(UncommittedRequest { journal_position, reply });
                 self.acknowledge_committed();
             }
-            Err(rejection) => drop(reply.send(Err(rejection))),
+            Err(rejection) => {
+                let _ = reply.send(Err(rejection));
+            }
         }
     }
 

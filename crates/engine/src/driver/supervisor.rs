@@ -302,7 +302,9 @@ impl HostSupervisor {
     /// host.
     async fn wait_for_demand(&self, is_needed: bool) {
         match &self.demand {
-            Some(demand) => drop(demand.subscribe().wait_for(|demand| demand.is_needed == is_needed).await),
+            Some(demand) => {
+                let _ = demand.subscribe().wait_for(|demand| demand.is_needed == is_needed).await;
+            }
             None => std::future::pending().await,
         }
     }

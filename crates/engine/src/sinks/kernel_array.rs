@@ -258,7 +258,9 @@ impl JobSink for KernelArraySink {
         run.unfinished_task_count -= 1;
         match run.unfinished_task_count {
             0 => self.retire_run(run_index, &run),
-            _ => drop(self.active_runs.insert(run_index, run)),
+            _ => {
+                self.active_runs.insert(run_index, run);
+            }
         }
         Ok(())
     }

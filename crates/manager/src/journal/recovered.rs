@@ -227,10 +227,14 @@ impl RecoveredState {
                 self.exit = None;
             }
             JournalEntry::CancelRequested => self.is_cancel_requested = true,
-            JournalEntry::ServiceFilesChanged { job, digest } => drop(self.service_digests.insert(job, digest)),
+            JournalEntry::ServiceFilesChanged { job, digest } => {
+                self.service_digests.insert(job, digest);
+            }
             JournalEntry::Timeline { event: TimelineEvent::FilesRetained { .. }, .. } => self.has_retained_files = true,
             JournalEntry::Timeline { event: TimelineEvent::RunsAgain { .. }, .. } => self.has_repeated_tasks = true,
-            JournalEntry::Timeline { event, .. } => drop(self.warnings.insert(&event)),
+            JournalEntry::Timeline { event, .. } => {
+                self.warnings.insert(&event);
+            }
             JournalEntry::Output(note) => self.output_notes.entry(note.task).or_default().push(note),
             JournalEntry::RowsRead(chunk) => {
                 let job = chunk.job;
@@ -327,7 +331,9 @@ impl RecoveredState {
             ManagerRecord::ValuesAppended { request, first_task, values } => {
                 self.apply_values_appended(request, first_task, values);
             }
-            ManagerRecord::AttemptDropped { attempt } => drop(self.accounted_attempts.insert(attempt)),
+            ManagerRecord::AttemptDropped { attempt } => {
+                self.accounted_attempts.insert(attempt);
+            }
             ManagerRecord::ResultAccepted(result) => {
                 self.withdraw_files(result.task);
                 self.superseded_failures.remove(&result.task);

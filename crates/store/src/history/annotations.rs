@@ -40,7 +40,9 @@ impl TimelineAnnotations {
                 self.wait_reasons
                     .push((at_ms, reasons.iter().map(|reason| Explanation::decode(reason).text).collect()));
             }
-            TimelineEvent::HostUnreachable(host) => drop(self.open_outages.insert(host, ("was disconnected", at_ms))),
+            TimelineEvent::HostUnreachable(host) => {
+                self.open_outages.insert(host, ("was disconnected", at_ms));
+            }
             TimelineEvent::HostQuarantined(host) => {
                 self.open_outages.insert(host, ("was quarantined", at_ms));
             }

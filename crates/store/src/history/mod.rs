@@ -128,7 +128,9 @@ impl BatchHistory {
             JournalEntry::Manager { record, at_ms } => self.apply_record(record, at_ms),
             JournalEntry::Timeline { event, at_ms } => self.apply_timeline_event(event, at_ms),
             JournalEntry::ValuesRead { task, values } => self.tasks.set_values(task, &values),
-            JournalEntry::TaskIdentified { task, identity } => drop(self.files.identities.insert(task, identity)),
+            JournalEntry::TaskIdentified { task, identity } => {
+                self.files.identities.insert(task, identity);
+            }
             JournalEntry::TaskFingerprinted { task, fingerprint, ran_at_ms } => {
                 self.files.fingerprints.insert(task, (fingerprint, ran_at_ms));
             }
@@ -150,7 +152,9 @@ impl BatchHistory {
             JournalEntry::Output(note) => self.files.add_note(note),
             JournalEntry::OutputsWithdrawn { task } => self.files.withdraw_outputs(task),
             JournalEntry::Reopened { task } => self.reopen(task),
-            JournalEntry::HostAdded(host) => drop(host.add_to(&mut self.host_names)),
+            JournalEntry::HostAdded(host) => {
+                host.add_to(&mut self.host_names);
+            }
             JournalEntry::Downloaded { entries_position, .. } => self.manager_runs.record_download(entries_position),
             JournalEntry::TaskReported { .. }
             | JournalEntry::ServiceUpdated { .. }

@@ -242,7 +242,9 @@ impl Spool {
         let mut lengths = BTreeMap::new();
         for (attempt, path) in self.unassigned_files() {
             match fs::metadata(&path).map_or(0, |metadata| metadata.len()) {
-                length if length > packs::MAX_SMALL_RESULT_BYTES as u64 => drop(lengths.insert(attempt, length)),
+                length if length > packs::MAX_SMALL_RESULT_BYTES as u64 => {
+                    lengths.insert(attempt, length);
+                }
                 _ => self.remove_unassigned_file(attempt, &path),
             }
         }

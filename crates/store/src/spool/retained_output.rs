@@ -81,7 +81,9 @@ impl Spool {
             match packed_bytes {
                 Some(size_bytes) => return self.retained.charge(class, size_bytes),
                 // Retention is best effort.
-                None => drop(self.retain_task_file(task, attempt, class, limit_bytes)),
+                None => {
+                    let _ = self.retain_task_file(task, attempt, class, limit_bytes);
+                }
             }
         }
         self.remove(task);

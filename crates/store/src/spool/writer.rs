@@ -145,7 +145,9 @@ impl SpoolWriter {
             }
             // The result came from a pack file. The previous process may have died after adding it to the pack, but
             // before removing the result's own file.
-            StoredResult::InMemory(_) => drop(fs::remove_file(&path)),
+            StoredResult::InMemory(_) => {
+                let _ = fs::remove_file(&path);
+            }
         }
         self.partial_results.insert(attempt, partial);
         Ok(())

@@ -233,8 +233,12 @@ fn print_chunk(channel: CaptureChannel, bytes: &[u8], json_task: Option<TaskView
                 json!({ "id": id, "job": job.0, "task": index, "stream": stream, "text": bytes_to_json(bytes) }),
             )?;
         }
-        None if is_stdout => drop(print(bytes)?),
-        None => drop(io::stderr().write_all(bytes)),
+        None if is_stdout => {
+            print(bytes)?;
+        }
+        None => {
+            let _ = io::stderr().write_all(bytes);
+        }
     }
     Ok(())
 }

@@ -142,16 +142,24 @@ impl RecoveredSchedule {
 
     fn apply_saved_state(&mut self, saved: SavedState, timestamp: Timestamp) {
         match saved {
-            SavedState::Running { attempt, elapsed } => drop(self.running_since.insert(attempt, timestamp - elapsed)),
-            SavedState::Retries { task, state } => drop(self.retries.insert(task, (*state, timestamp))),
+            SavedState::Running { attempt, elapsed } => {
+                self.running_since.insert(attempt, timestamp - elapsed);
+            }
+            SavedState::Retries { task, state } => {
+                self.retries.insert(task, (*state, timestamp));
+            }
             SavedState::TaskExcluded { task, host, reason } => {
                 self.hosts.excluded_by_task.entry(task).or_default().insert(host, reason);
             }
             SavedState::JobExcluded { job, host, reason } => {
                 self.hosts.excluded_by_job.entry(job).or_default().insert(host, reason);
             }
-            SavedState::Faults { host, state } => drop(self.hosts.faults.insert(host, (state, timestamp))),
-            SavedState::FailureInherited { task } => drop(self.inherited_failures.insert(task)),
+            SavedState::Faults { host, state } => {
+                self.hosts.faults.insert(host, (state, timestamp));
+            }
+            SavedState::FailureInherited { task } => {
+                self.inherited_failures.insert(task);
+            }
             SavedState::Halted => self.is_halted = true,
             SavedState::Interrupted => {
                 self.is_interrupted = true;
@@ -175,14 +183,18 @@ impl RecoveredSchedule {
             SavedState::ServiceShutDown { job, is_retired } => {
                 self.service_mut(job).shutdown_decision = Some(is_retired);
             }
-            SavedState::Lease { host, lease } => drop(self.leases.insert(host, lease)),
+            SavedState::Lease { host, lease } => {
+                self.leases.insert(host, lease);
+            }
             SavedState::DependentReopened { .. } | SavedState::AttemptUncounted { .. } => {}
         }
     }
 
     fn apply_outcome(&mut self, &TaskOutcome { task, state, host, .. }: &TaskOutcome, run_time_us: u64) {
         match (state, host) {
-            (TaskLifecycle::Failed, Some(host)) => drop(self.failed_hosts.insert(task, host)),
+            (TaskLifecycle::Failed, Some(host)) => {
+                self.failed_hosts.insert(task, host);
+            }
             // A result without a run time was reused from another batch, and shows nothing about the host.
             (TaskLifecycle::Completed, Some(host)) if run_time_us > 0 => {
                 self.failed_hosts.remove(&task);
