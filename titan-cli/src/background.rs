@@ -98,7 +98,9 @@ pub(crate) fn is_detached(batch: &StoredBatch) -> bool {
 /// The code is stored as the target of a symlink, which works even if the disk is full.
 pub(crate) fn save_exit_code(batch_path: &Path, code: Option<u8>) {
     let _ = std::fs::remove_file(batch_path.join(EXIT_CODE_FILE));
-    if let Some(code) = code.filter(|_| is_background_process()) {
+    if let Some(code) = code
+        && is_background_process()
+    {
         let _ = std::os::unix::fs::symlink(code.to_string(), batch_path.join(EXIT_CODE_FILE));
     }
 }

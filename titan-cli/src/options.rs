@@ -234,7 +234,10 @@ pub(crate) struct ReportingOptions {
 impl ReportingOptions {
     /// Prints each warning, unless `--quiet` is set.
     pub(crate) fn warn(&self, warnings: impl IntoIterator<Item = String>) {
-        for warning in warnings.into_iter().filter(|_| !self.quiet) {
+        if self.quiet {
+            return;
+        }
+        for warning in warnings {
             crate::stdio::print_stderr(&format!("titan: warning: {warning}"));
         }
     }

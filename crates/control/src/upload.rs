@@ -103,7 +103,10 @@ fn take_group(
     let mut group = Vec::new();
     let mut free_bytes = MAX_BLOB_REPLY_BYTES;
     while let Some(request) = requests.pop_front_if(|request| group.is_empty() || request.length_bytes <= free_bytes) {
-        let file = blob_files.get(&request.blob).filter(|_| !request.is_oversized()).ok_or_else(invalid_request)?;
+        if request.is_oversized() {
+            return Err(invalid_request());
+        }
+        let file = blob_files.get(&request.blob).ok_or_else(invalid_request)?;
         free_bytes = free_bytes.saturating_sub(request.length_bytes);
         group.push((request, file.clone()));
     }

@@ -136,7 +136,7 @@ fn decode_png(file: &File) -> io::Result<RgbPixels> {
     let decoder = png::Decoder::new_with_limits(BufReader::new(file), png::Limits { bytes: usize::MAX });
     let mut reader = decoder.read_info()?;
     let is_rgb = reader.output_color_type() == (png::ColorType::Rgb, png::BitDepth::Eight);
-    let buffer_size = reader.output_buffer_size().filter(|_| is_rgb);
+    let buffer_size = if is_rgb { reader.output_buffer_size() } else { None };
     let mut rgb = vec![0; buffer_size.ok_or_else(|| io::Error::other("the kernel's image is not 8-bit RGB"))?];
     let png::OutputInfo { width, height, .. } = reader.next_frame(&mut rgb)?;
     Ok(RgbPixels { width, height, rgb })

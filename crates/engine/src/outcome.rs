@@ -98,7 +98,10 @@ impl BatchOutcome {
 /// marked as final, so that `titan resume` does not select it by default.
 pub fn exit_record(report: &RunReport, hosts_never_usable: bool) -> Option<(ManagerExit, BatchLifecycle)> {
     let outcome = BatchOutcome::from_report(report);
-    let completion = report.completion.filter(|_| report.write_error.is_none())?;
+    if report.write_error.is_some() {
+        return None;
+    }
+    let completion = report.completion?;
     let is_resumable = match outcome {
         BatchOutcome::Detached | BatchOutcome::Interrupted(ShutdownReason::Bug) => return None,
         BatchOutcome::Interrupted(_) | BatchOutcome::WriteFailed | BatchOutcome::BrokenPipe => true,

@@ -73,7 +73,9 @@ impl BatchHandle {
     /// Detaches a running or interrupted batch.
     pub fn detach(&self, placement: &ReplicaPlacement) -> Result<DetachRecord, LifecycleError> {
         let batch_dir = &self.stored.path;
-        if let Some(end_marker) = EndMarker::read(batch_dir).filter(|_| lock::batch_holder(batch_dir).is_none()) {
+        if let Some(end_marker) = EndMarker::read(batch_dir)
+            && lock::batch_holder(batch_dir).is_none()
+        {
             return Err(LifecycleError::CannotDetachFinished(self.describe_outcome(&end_marker)));
         }
         let batch = self.specification()?.batch;

@@ -93,7 +93,7 @@ mod tests {
     #[test]
     fn limits_of_other_jobs_than_the_failed_ones_only_rise() {
         use FailureKind::{MemoryLimitExceeded, Other, TimedOut};
-        let limit = |amount| (Some(Duration::from_secs(amount)).filter(|_| amount > 0), amount);
+        let limit = |amount| ((amount > 0).then(|| Duration::from_secs(amount)), amount);
         for (failures, expected) in [
             (&[(1, TimedOut), (1, MemoryLimitExceeded), (2, Other), (3, Other)][..], [0, 5, 9, 0]),
             (&[(0, Other)], [5, 5, 9, 0]),

@@ -82,7 +82,9 @@ impl BatchHandle {
         adjust_batch(batch)?;
         // Only a cancelled batch has unprinted results, and its `--on-finish` command already ran when it was
         // cancelled.
-        batch.output.on_finish.take_if(|_| stored.has_unprinted_results());
+        if batch.output.on_finish.is_some() && stored.has_unprinted_results() {
+            batch.output.on_finish = None;
+        }
         self.check_project_dirs(batch, "resume")?;
         let previous_hosts = batch.cluster.hosts.clone();
         match options.hosts {
@@ -101,8 +103,8 @@ impl BatchHandle {
         let default_version = if options.retry_failed { InputVersion::New } else { InputVersion::Old };
         inputs::select_version(batch, directory, recovered, options.inputs.unwrap_or(default_version), &**frontend)?;
         options.limits.store(self, batch, recovered)?;
-        if let Some(warning) =
-            environment::describe_changes(batch, directory).filter(|_| !recovered.is_cancel_requested)
+        if !recovered.is_cancel_requested
+            && let Some(warning) = environment::describe_changes(batch, directory)
         {
             // A quiet batch gets this warning too, because its results may be wrong.
             if batch.output.verbosity.is_quiet() {
@@ -178,6 +180,9 @@ fn reopen_pipe(
     });
     let Some((lists, job)) = lists_and_job else { return Ok(()) };
     let has_all_values = recovered.is_closed(job) && !SavedPipe::is_incomplete(directory.path());
-    let Some(pipe_name) = lists.pipe_name().filter(|_| !has_all_values) else { return Ok(()) };
+    if has_all_values {
+        return Ok(());
+    }
+    let Some(pipe_name) = lists.pipe_name() else { return Ok(()) };
     directory.reopen_pipe(lists, more_values).map_err(|error| read_error(pipe_name, &error))
 }

@@ -274,6 +274,8 @@ impl RunFinalizer<'_> {
         self.handle.record_results(self.batch);
         let should_list_outputs = run_report.shutdown_reason.is_none() && run_report.write_error.is_none();
         let has_kernel = self.batch.jobs.iter().any(|job| !job.is_command());
+        let output_paths =
+            if should_list_outputs { run_report.output_files.as_deref().unwrap_or_default() } else { &[] };
         let summary = RunSummary {
             batch_id: self.directory.id().as_str(),
             batch_name: &self.batch.name,
@@ -286,12 +288,7 @@ impl RunFinalizer<'_> {
             delivery: Some(DeliverySummary {
                 kernel_report: run_report.sink_reports.as_deref().and_then(<[_]>::first),
                 encoding_time: if has_kernel { run_report.output_finish_time } else { Duration::ZERO },
-                output_paths: run_report
-                    .output_files
-                    .as_deref()
-                    .ok()
-                    .filter(|_| should_list_outputs)
-                    .unwrap_or_default(),
+                output_paths,
                 files: &file_summary,
             }),
         };
@@ -347,7 +344,8 @@ impl RunFinalizer<'_> {
         // The remote manager of a detached batch has already run the `--on-finish` command. The command must not run
         // for an interrupted batch either, because that batch has not finished.
         let should_run_hook = !matches!(self.mode, RunMode::Download(_)) && run_report.shutdown_reason.is_none();
-        if let Some(command) = output.on_finish.as_ref().filter(|_| should_run_hook)
+        if should_run_hook
+            && let Some(command) = &output.on_finish
             && let Err(error) = on_finish::run(command, &self.batch.working_dir, &summary.to_json()).await
         {
             presenter.show(MessageLevel::Critical, &format!("warning: {error}"));

@@ -36,7 +36,10 @@ pub fn warn(batch: &Batch, frontend: &dyn Frontend) {
 pub fn find_warning(batch: &Batch, job: &Job, subject: &str, script: &[u8]) -> Option<String> {
     let job_prefix = if is_batch_file(batch) { format!("job '{}': ", job.name) } else { String::new() };
     let problem = describe_ignored_shebang(batch, job, script).or_else(|| {
-        let syntax = lint::find_bash_syntax(script).filter(|_| !runs_in_bash(job, script))?;
+        let syntax = lint::find_bash_syntax(script)?;
+        if runs_in_bash(job, script) {
+            return None;
+        }
         Some(format!("uses Bash's '{}', which sh may silently misread; {}", shorten(&syntax), setting(batch, "bash")))
     })?;
     Some(format!("{job_prefix}{subject} {problem}"))

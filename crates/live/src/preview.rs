@@ -120,7 +120,10 @@ impl RenderPreview {
 
     /// Returns the output file if the batch has finished, and nothing has replaced the file since.
     fn finished_output(&self, reader: &BatchReader) -> Option<&(PathBuf, &'static str)> {
-        let output = self.output_file.as_ref().filter(|_| !reader.is_detached() && !reader.is_running())?;
+        let output = self.output_file.as_ref()?;
+        if reader.is_detached() || reader.is_running() {
+            return None;
+        }
         reader.history().outcome()?;
         let metadata = fs::metadata(&output.0).ok().filter(|metadata| metadata.len() <= MAX_FILE_BYTES)?;
         let started_at = UNIX_EPOCH + Duration::from_millis(reader.stored.header.as_ref()?.started_at_ms);

@@ -69,9 +69,12 @@ impl TaskDurations {
 
     /// Returns the run time after which a task is a straggler, or `None` if there are too few samples.
     pub(crate) fn straggler_threshold(&self) -> Option<Duration> {
+        if self.samples.len() < MIN_SAMPLES {
+            return None;
+        }
         let mut sorted: Vec<Duration> = self.samples.iter().copied().collect();
         sorted.sort_unstable();
-        let median = sorted.get(sorted.len() / 2).filter(|_| sorted.len() >= MIN_SAMPLES)?;
+        let median = sorted[sorted.len() / 2];
         Some(median.saturating_mul(STRAGGLER_FACTOR).max(MIN_STRAGGLER_THRESHOLD))
     }
 }

@@ -274,14 +274,17 @@ fn compute_job_stats<'a>(history: &BatchHistory, attempts: &[&'a AttemptRecord])
 /// Returns the few attempts that took much longer than all others, longest first. `attempts` must be sorted by
 /// duration.
 fn find_stragglers<'a>(attempts: &[&'a AttemptRecord]) -> Vec<&'a AttemptRecord> {
+    if attempts.len() < MIN_TASKS_FOR_STRAGGLERS {
+        return Vec::new();
+    }
     // Split the slowest attempts at the widest gap between neighboring durations. The attempts above that gap are
     // stragglers if the gap is large, both in absolute terms and relative to the duration below it.
     let first_candidate = attempts.len().saturating_sub(MAX_STRAGGLERS).max(attempts.len() / 2).max(1);
     let gap_before_ms = |index: usize| attempts[index].duration_ms() - attempts[index - 1].duration_ms();
     let widest_gap_index = (first_candidate..attempts.len()).max_by_key(|index| gap_before_ms(*index));
-    let first_straggler = widest_gap_index
-        .filter(|_| attempts.len() >= MIN_TASKS_FOR_STRAGGLERS)
-        .filter(|index| gap_before_ms(*index) >= MIN_STRAGGLER_GAP_MS.max(attempts[*index - 1].duration_ms() / 2));
+    let is_large_gap =
+        |index: &usize| gap_before_ms(*index) >= MIN_STRAGGLER_GAP_MS.max(attempts[*index - 1].duration_ms() / 2);
+    let first_straggler = widest_gap_index.filter(is_large_gap);
     first_straggler.map(|index| attempts[index..].iter().rev().copied().collect()).unwrap_or_default()
 }
 

@@ -17,8 +17,10 @@ pub(super) fn task_command(history: &BatchHistory, task: &TaskView<'_>) -> Optio
     let position =
         if let JobValues::Array(array) = &job.values { array.position(task.task.index) } else { task.task.index };
     // The host of a task of `--each-host` is not passed to its command.
-    let values = task.values().into_iter().filter(|_| !matches!(job.values, JobValues::OnHost(_)));
-    let values: Vec<Vec<u8>> = values.map(Into::into).collect();
+    let values: Vec<Vec<u8>> = match job.values {
+        JobValues::OnHost(_) => Vec::new(),
+        _ => task.values().into_iter().map(Into::into).collect(),
+    };
     Some(String::from_utf8_lossy(&command_line(job, &values, u64::from(position) + 1)).into_owned())
 }
 

@@ -30,7 +30,11 @@ pub(super) fn build_timeline_data(history: &BatchHistory, analysis: &BatchAnalys
         let id = history.naming.id(task).to_string();
         json!([host, lane, task.job.0, status_index(attempt.status), start_offset_ms, attempt.duration_ms(), id])
     };
-    let bars = analysis.attempts.iter().zip(&analysis.attempt_lanes).filter(|_| !is_aggregated).map(bar_to_json);
+    let bars: Vec<_> = if is_aggregated {
+        Vec::new()
+    } else {
+        analysis.attempts.iter().zip(&analysis.attempt_lanes).map(bar_to_json).collect()
+    };
     let (mut busy_slots, breakdown) = aggregate_busy_slots(history, analysis, total_ms, is_aggregated);
     // Timestamps are rounded to milliseconds, so short tasks can appear to overlap. Clamp to the number of slots.
     let total_slots = analysis.total_slots() as f64;
@@ -52,7 +56,7 @@ pub(super) fn build_timeline_data(history: &BatchHistory, analysis: &BatchAnalys
         "span": total_ms,
         "hosts": hosts.collect::<Vec<_>>(),
         "jobs": history.jobs.iter().map(|job| &job.name).collect::<Vec<_>>(),
-        "bars": bars.collect::<Vec<_>>(),
+        "bars": bars,
         "sums": breakdown,
         "running": busy_slots,
         "faults": faults.take(MAX_DRAWN_ITEMS).collect::<Vec<_>>(),

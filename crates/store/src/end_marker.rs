@@ -62,8 +62,10 @@ impl EndMarker {
 
     /// Returns the number of tasks including those whose values were never read, as far as that is known.
     pub fn final_total(&self, batch_dir: &Path) -> u64 {
-        let counted = super::task_count::read(batch_dir, self.created_count());
-        counted.filter(|_| !self.completion.reason.is_done()).unwrap_or(self.created_count())
+        if self.completion.reason.is_done() {
+            return self.created_count();
+        }
+        super::task_count::read(batch_dir, self.created_count()).unwrap_or(self.created_count())
     }
 
     pub(super) fn write(&self, batch_dir: &Path) -> io::Result<()> {

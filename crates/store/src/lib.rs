@@ -321,8 +321,10 @@ impl BatchStore {
     /// Finds a batch by its ID, its name or a unique ID prefix.
     pub fn resolve(&self, query: &str) -> Result<StoredBatch, Error> {
         let path = self.dir.join(query);
-        let exact_id = BatchId::parse(query).filter(|_| check_owned_dir(&path).is_ok());
-        if let Some(exact_match) = exact_id.and_then(|id| StoredBatch::read(id, path)) {
+        if let Some(id) = BatchId::parse(query)
+            && check_owned_dir(&path).is_ok()
+            && let Some(exact_match) = StoredBatch::read(id, path)
+        {
             return Ok(exact_match);
         }
         let batches = self.list();

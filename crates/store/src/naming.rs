@@ -177,7 +177,10 @@ impl TaskNaming {
             return (None, Some(selector));
         }
         let is_name = self.jobs.iter().any(|job| job.name == selector || job.host.as_deref() == Some(selector));
-        match selector.rsplit_once(':').or_else(|| selector.split_once(' ')).filter(|_| !is_name) {
+        if is_name {
+            return (Some(selector), None);
+        }
+        match selector.rsplit_once(':').or_else(|| selector.split_once(' ')) {
             Some((name, element)) => (Some(name), Some(element)),
             None => (Some(selector), None),
         }

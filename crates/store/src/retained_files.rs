@@ -73,7 +73,9 @@ impl RetainedFileIndex {
                 );
             }
             for attempt in task.attempts() {
-                if let Some(id) = attempt.id.filter(|_| attempt.was_accepted) {
+                if attempt.was_accepted
+                    && let Some(id) = attempt.id
+                {
                     index.received_attempts.insert(task.task, id);
                 }
                 if attempt.status == AttemptStatus::Lost {

@@ -71,7 +71,8 @@ impl HandoverUploadFile {
     /// Returns the progress of the upload, if one is running.
     pub fn read(batch_dir: &Path) -> Option<TransferProgress> {
         // A killed process leaves the file behind, but releases the lock.
-        crate::read_json(&batch_dir.join(HANDOVER_UPLOAD_FILE)).filter(|_| lock::handover_holder(batch_dir).is_some())
+        let progress = crate::read_json(&batch_dir.join(HANDOVER_UPLOAD_FILE))?;
+        lock::handover_holder(batch_dir).is_some().then_some(progress)
     }
 }
 

@@ -50,7 +50,9 @@ pub fn open(
             move |values: ValueRow| values.iter().flat_map(|value| column_format.split(value)).collect();
         task_inputs.values = Box::new(task_inputs.values.map(move |values| values.map(&split_into_columns)));
     }
-    if let Some(seed) = lists.legacy_shuffle_seed.filter(|_| task_inputs.early_error.is_none()) {
+    if task_inputs.early_error.is_none()
+        && let Some(seed) = lists.legacy_shuffle_seed
+    {
         let values = shuffle_rows(task_inputs.values, seed)?;
         task_inputs.task_count = Some(values.len() as u64);
         task_inputs.values = Box::new(values.into_iter().map(Ok));

@@ -137,7 +137,7 @@ impl BatchView {
                 worker.state = HostStatus::Starting;
             }
         }
-        let last_exit = history.exit.filter(|_| holder.is_none());
+        let last_exit = if holder.is_none() { history.exit } else { None };
         Self { state, holder, manager_hosts: Vec::new(), last_exit, progress, damage: None }
     }
 }

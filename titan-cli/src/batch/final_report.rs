@@ -31,7 +31,8 @@ impl FinalReport<'_> {
         let TerminalPresenter { batch, progress, .. } = self.presenter;
         self.warn_about_unconfirmed_hosts();
         self.show_outcome();
-        if let Some(reason) = self.run_report.feed_error.as_ref().filter(|_| self.run_report.shutdown_reason.is_none())
+        if self.run_report.shutdown_reason.is_none()
+            && let Some(reason) = self.run_report.feed_error.as_ref()
         {
             self.explain_unread_values(reason);
         }
@@ -58,7 +59,7 @@ impl FinalReport<'_> {
     fn warn_about_unconfirmed_hosts(&self) {
         let hosts = &self.run_report.unconfirmed_hosts;
         let was_stopped = matches!(self.summary.outcome, BatchOutcome::Interrupted(_) | BatchOutcome::Cancelled);
-        if let Some(remaining_time) = hosts.values().max().filter(|_| was_stopped) {
+        if was_stopped && let Some(remaining_time) = hosts.values().max() {
             let names: Vec<&str> = hosts.keys().map(|host| self.summary.tally.host_name(*host)).collect();
             let warning = titan_lifecycle::describe_unreachable_hosts(&names, *remaining_time);
             self.presenter.progress.print_always(&format!("titan: warning: {warning}"));
@@ -132,7 +133,7 @@ impl FinalReport<'_> {
             total_count.to_string()
         };
         let is_cancelled = self.run_report.is_cancelled();
-        if let Some(IncompleteInputNotice { message, hint }) = incomplete_input.filter(|_| !is_cancelled) {
+        if !is_cancelled && let Some(IncompleteInputNotice { message, hint }) = incomplete_input {
             progress.print_info(&format!("titan: {message}; {hint}"));
         }
         let hint = if stored_batch.has_unprinted_results() {

@@ -182,7 +182,10 @@ fn local_matches(root: &Path, path: &str) -> Vec<Vec<u8>> {
     if root.join(path).exists() {
         return vec![path.into()];
     }
-    let pattern = DeclaredInput::new(path.as_bytes(), /* is_glob */ true).ok().filter(|_| path.contains('*'));
+    if !path.contains('*') {
+        return Vec::new();
+    }
+    let pattern = DeclaredInput::new(path.as_bytes(), /* is_glob */ true).ok();
     let matches = pattern.and_then(|pattern| listing::list(root, &[pattern]).ok()).unwrap_or_default();
     matches.into_iter().map(|input| input.task_path).collect()
 }
@@ -229,7 +232,7 @@ fn missing_paths(root: &Path, command: &str, error_line: &str) -> Vec<String> {
     let is_node_package =
         |name: &str| ["node_modules", "node_modules/.bin"].iter().any(|dir| root.join(dir).join(name).exists());
     // A shell reports a missing program as `sh: 1: PROGRAM: not found`.
-    let missing_program = error_line.rsplit(": ").nth(1).filter(|_| error_line.ends_with("not found"));
+    let missing_program = if error_line.ends_with("not found") { error_line.rsplit(": ").nth(1) } else { None };
     let package_names = quoted_tokens.clone().chain(missing_program).map(|name| name.split('/').next().unwrap_or(name));
     let node_modules =
         package_names.filter(|name| !["", ".", ".."].contains(name) && is_node_package(name)).map(|_| "node_modules");

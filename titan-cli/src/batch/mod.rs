@@ -220,7 +220,13 @@ pub(crate) fn host_summary_line(batch: &Batch) -> Option<String> {
     let is_interactive_or_verbose = io::IsTerminal::is_terminal(&io::stderr()) || batch.output.verbosity.level() > 0;
     match (&batch.host_summary, &batch.kind) {
         // `titan map` shows the line only on a terminal or with `--verbose`, and never for the default hosts.
-        (summary, BatchKind::Command) => summary.clone().filter(|_| is_interactive_or_verbose),
+        (summary, BatchKind::Command) => {
+            if is_interactive_or_verbose {
+                summary.clone()
+            } else {
+                None
+            }
+        }
         (Some(summary), _) => Some(summary.clone()),
         (None, _) => Some(titan_spec::hosts::DEFAULT_HOST_SUMMARY.to_owned()),
     }

@@ -265,7 +265,9 @@ impl BatchViewer {
             let mut should_continue = |replay: &OutputReplay| {
                 let viewed_bytes =
                     replay.consumed_bytes().map(|byte_count| byte_count - byte_count % REPORT_STEP_BYTES);
-                if let Some(download_process) = download_process.as_mut().filter(|_| viewed_bytes != reported_bytes) {
+                if viewed_bytes != reported_bytes
+                    && let Some(download_process) = download_process.as_mut()
+                {
                     background::report_viewed_bytes(download_process, viewed_bytes);
                     reported_bytes = viewed_bytes;
                 }
@@ -282,9 +284,8 @@ impl BatchViewer {
             if !is_running {
                 with_progress(&|progress| progress.finish());
                 // If the download process exited before the batch was finished and downloaded, use its exit code.
-                if let Some(exit_status) =
-                    download_status.flatten().filter(|_| view.last_exit.is_none() || !view.manager_hosts.is_empty())
-                {
+                let is_incomplete = view.last_exit.is_none() || !view.manager_hosts.is_empty();
+                if is_incomplete && let Some(exit_status) = download_status.flatten() {
                     return Ok(Some(background::shell_exit_code(exit_status)));
                 }
                 // Attaching must work on a full or read-only disk. Without the record, the batch is kept for longer.

@@ -156,8 +156,11 @@ impl Cli {
         }
         // The foreground process handles `--detach`. The background process that it starts has the same arguments, and
         // must not detach again.
-        let detach_options =
-            self.command.as_ref().and_then(CliCommand::detach_options).filter(|_| !background::is_background_process());
+        let detach_options = if background::is_background_process() {
+            None
+        } else {
+            self.command.as_ref().and_then(CliCommand::detach_options)
+        };
         if let (Some(_), Some(CliCommand::Batch(args))) = (&detach_options, &self.command)
             && let Some(code) = batch::try_update_services(args)?
         {

@@ -144,8 +144,10 @@ impl OptionRow {
     fn new(arg: &Arg) -> Self {
         let heading = arg.get_help_heading().unwrap_or(if arg.is_positional() { "Arguments" } else { "Options" });
         let name = arg.get_long().map_or_else(|| arg.to_string(), |long| format!("--{long}"));
-        let short = arg.get_short().filter(|_| arg.get_long().is_some());
-        let short = short.map(|short| format!("-{short}, ")).unwrap_or_default();
+        let short = match (arg.get_short(), arg.get_long()) {
+            (Some(short), Some(_)) => format!("-{short}, "),
+            _ => String::new(),
+        };
         let markdown = format!("| {} | {} |", escape(&format!("`{short}{arg}`")), escape(&format_description(arg)));
         Self { heading: heading.to_owned(), name, markdown }
     }

@@ -263,7 +263,9 @@ fn format_text(batch: &StoredBatch, view: &BatchView, failures: &[ListedFailure<
     let age = Duration::from_millis(now_ms().saturating_sub(header.started_at_ms));
     let owner_suffix = view.holder.as_ref().map(|lock_holder| format!(", run by {lock_holder}")).unwrap_or_default();
     let _ = writeln!(text, "; started {} ago{owner_suffix}", human_duration(age));
-    if let Some(time_left) = progress.describe_time_left().filter(|_| view.state == BatchLifecycle::Running) {
+    if view.state == BatchLifecycle::Running
+        && let Some(time_left) = progress.describe_time_left()
+    {
         let _ = writeln!(text, "  {time_left}");
     }
     for line in progress.jobs.lines() {

@@ -53,7 +53,7 @@ impl KernelStream {
             // Stdout is a file in the batch directory that contains only this stream.
             return Ok(Self { stdout, bytes_to_skip: if retry_failed { 0 } else { metadata.len() }, cursor: None });
         }
-        let bytes_to_skip = bytes_already_written(batch_path, &metadata).filter(|_| !retry_failed).unwrap_or(0);
+        let bytes_to_skip = if retry_failed { 0 } else { bytes_already_written(batch_path, &metadata).unwrap_or(0) };
         let cursor_file = CursorFile::open(batch_path, CURSOR_FILE)?;
         let written_range = metadata.len() - bytes_to_skip..metadata.len();
         Ok(Self {

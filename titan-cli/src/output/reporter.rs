@@ -97,8 +97,12 @@ impl ResultReporter for TaskReporter {
         if self.output_mode.is_json() {
             return Ok(Some((json_line(record, &self.batch_id, spool)? + "\n").into_bytes()));
         }
+        if record.outcome.state == TaskLifecycle::Cancelled {
+            return Ok(None);
+        }
         // With `--files`, save the task's stdout to a file, and print the file's path instead.
-        let Some(stdout_dir) = self.output_mode.stdout_dir().filter(|_| is_not_cancelled) else { return Ok(None) };
+
+        let Some(stdout_dir) = self.output_mode.stdout_dir() else { return Ok(None) };
         let path = stdout_dir.join(format!("titan-{}-{}.out", self.batch_id, record.number()));
         save_stdout(record, spool, &path).map_err(|error| error_with_path(&path, &error))?;
         Ok(Some([path.as_os_str().as_bytes(), b"\n"].concat()))

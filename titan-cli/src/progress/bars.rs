@@ -184,7 +184,9 @@ impl Renderer for BarRenderer {
         let _ = self.multi_progress.clear();
         self.is_finished = true;
         // If the image is complete, print it permanently, so that it stays on the terminal after the bars are removed.
-        if let Some(image) = preview.filter(|_| self.has_drawn).and_then(|(canvas, _)| canvas.render_final()) {
+        if self.has_drawn
+            && let Some(image) = preview.and_then(|(canvas, _)| canvas.render_final())
+        {
             print_stderr(&image);
         }
     }

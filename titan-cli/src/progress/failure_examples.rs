@@ -33,9 +33,11 @@ pub(crate) struct FailureExample {
 impl FailureExample {
     /// Returns the task's command, preceded by a definition of `TITAN_HOST` if the command uses that variable.
     pub(crate) fn reproduction_command(&self) -> String {
-        match self.host_name.as_ref().filter(|_| self.command.contains("TITAN_HOST")) {
-            Some(name) => format!("export TITAN_HOST={}; {}", quote_for_message(name.as_bytes()), self.command),
-            None => self.command.clone(),
+        match &self.host_name {
+            Some(name) if self.command.contains("TITAN_HOST") => {
+                format!("export TITAN_HOST={}; {}", quote_for_message(name.as_bytes()), self.command)
+            }
+            _ => self.command.clone(),
         }
     }
 }
@@ -48,8 +50,7 @@ impl FailureExamples {
     /// Stores a finished task as an example if it is the first to fail for its reason. The task's stderr is read from
     /// `spool`, the on-disk storage for task results.
     pub(crate) fn insert_if_new(&self, record: &TaskRecord, spool: &Spool) -> io::Result<()> {
-        let Some(reason) = record.outcome.reason.as_ref().filter(|_| record.outcome.state == TaskLifecycle::Failed)
-        else {
+        let (TaskLifecycle::Failed, Some(reason)) = (record.outcome.state, &record.outcome.reason) else {
             return Ok(());
         };
         let mut examples = lock(&self.0);

@@ -365,7 +365,7 @@ impl ProgressDisplay {
     /// Formats the message for a task that failed without a reported failed attempt. This happens if no host meets the
     /// task's requirements, or if the task's worker was lost too often.
     fn format_failed_task(&mut self, outcome: &TaskOutcome) -> Option<String> {
-        let reason = outcome.reason.as_ref().filter(|_| outcome.state == TaskLifecycle::Failed)?;
+        let (TaskLifecycle::Failed, Some(reason)) = (outcome.state, &outcome.reason) else { return None };
         // Do not repeat a failure that was just reported as a failed attempt.
         if self.last_failed_task == Some(outcome.task) {
             return None;

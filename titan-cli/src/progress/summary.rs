@@ -138,10 +138,12 @@ impl SummaryFormatter<'_> {
             }
         }
         // Show a kernel's throughput only for a new batch. If an earlier run did some of the work, the rate is unknown.
-        let kernel_report =
-            delivery.and_then(|delivery| delivery.kernel_report).filter(|_| matches!(self.mode, RunMode::New));
-        for (name, total) in kernel_report.iter().flat_map(|report| &report.totals) {
-            line.push_str(&format!(", {}{name}/s", format_si(*total as f64 / elapsed_secs.max(1e-9))));
+        if matches!(self.mode, RunMode::New)
+            && let Some(report) = delivery.and_then(|delivery| delivery.kernel_report)
+        {
+            for (name, total) in &report.totals {
+                line.push_str(&format!(", {}{name}/s", format_si(*total as f64 / elapsed_secs.max(1e-9))));
+            }
         }
         line
     }
@@ -168,11 +170,14 @@ impl SummaryFormatter<'_> {
                 printable(&group.reason) + if group.has_varying_reasons { ", and similar errors" } else { "" },
                 task_ids.join(", ")
             )];
-            if let Some(history) = self.history.as_ref().filter(|_| !group.is_cancelled()) {
+            if !group.is_cancelled()
+                && let Some(history) = self.history.as_ref()
+            {
                 lines.extend(listed_tasks.iter().filter_map(|task| describe_values(&history.task(*task))));
             }
-            let example = failure_examples.get(&group.reason).filter(|_| !group.is_cancelled());
-            if let Some(example) = example {
+            if !group.is_cancelled()
+                && let Some(example) = failure_examples.get(&group.reason)
+            {
                 let last_line = example.stderr.lines().rfind(|line| !line.trim().is_empty());
                 lines.extend(last_line.map(|line| {
                     format!("    last line of stderr: {}", truncate_chars(&printable(line), MAX_EXCERPT_CHARS))

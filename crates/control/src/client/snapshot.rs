@@ -181,7 +181,8 @@ impl EntryCopy {
         let is_after_cursor = assembler.next_position > self.first_unapplied_position;
         // Skip results before the cursor: this machine already has them, and they may have been downloaded again only
         // in part.
-        for entry in entries.iter().filter(|_| is_after_cursor) {
+        let new_entries = if is_after_cursor { &entries[..] } else { &[] };
+        for entry in new_entries {
             let Some((task, attempt)) = referenced_result(entry) else { continue };
             if let Some(earlier_attempt) = self.failed_attempts.remove(&task).filter(|earlier| *earlier != attempt) {
                 self.spool.remove_superseded(task, Some(earlier_attempt));
@@ -257,7 +258,8 @@ impl JournalOverlap {
     /// Filters the entries of the next replicated record down to those that the local journal is missing.
     fn retain_missing(&mut self, mut entries: Vec<JournalEntry>, is_after_cursor: bool) -> Vec<JournalEntry> {
         // The local journal is ahead by at most one record.
-        let local_entries = self.entries_after_cursor.take_if(|_| is_after_cursor).unwrap_or_default();
+        let local_entries =
+            if is_after_cursor { self.entries_after_cursor.take().unwrap_or_default() } else { Vec::new() };
         entries.retain(|entry| match final_attempt(entry) {
             Some(attempt) if self.uncommitted_attempts.contains_key(&attempt) => true,
             Some(attempt) if self.committed_attempts.contains(&attempt) => false,

@@ -42,7 +42,10 @@ impl UploadReporter {
         let progress = self.meter.progress(now, sample.remaining_bytes);
         let is_rest_large = sample.remaining_bytes > REPORT_THRESHOLD_BYTES;
         self.is_large |= is_rest_large;
-        if let Some(file) = self.file.as_ref().filter(|_| self.is_large && now >= self.next_publish_at) {
+        if self.is_large
+            && now >= self.next_publish_at
+            && let Some(file) = self.file.as_ref()
+        {
             file.write(progress);
             self.next_publish_at = now + PUBLISH_INTERVAL;
         }

@@ -56,9 +56,11 @@ pub(super) fn run(name: &str) -> io::Result<()> {
     }
     socket.remove();
     drop(liveness_lock);
-    match root.filter(|_| !is_removal) {
-        Some(root) => Err(Command::new(find_executable(&root.join(&name))?).args([AGENT_SUBCOMMAND, &name]).exec()),
-        None => Err(io::Error::other(NO_BATCH_MESSAGE)),
+    match root {
+        Some(root) if !is_removal => {
+            Err(Command::new(find_executable(&root.join(&name))?).args([AGENT_SUBCOMMAND, &name]).exec())
+        }
+        _ => Err(io::Error::other(NO_BATCH_MESSAGE)),
     }
 }
 

@@ -150,9 +150,10 @@ impl AllocationPools {
             return Vec::new();
         };
         let failed_member = pool.members.extract_if(.., |member| is_failed_host(member)).next();
-        let rejected_method = failed_member
-            .filter(|_| is_rejected && pool.host_capacity.is_none())
-            .map(|member| member.connection_method);
+        if !is_rejected || pool.host_capacity.is_some() {
+            return Vec::new();
+        }
+        let rejected_method = failed_member.map(|member| member.connection_method);
         let would_be_rejected = |member: &mut PoolMember| {
             !member.is_needed() && Some(&member.connection_method) == rejected_method.as_ref()
         };

@@ -43,9 +43,12 @@ impl OutputLocations {
 
     /// Returns the outputs among the inputs of an attempt, with their sizes in bytes.
     pub(super) fn outputs_read_by(&self, start: &PreparedStart) -> BTreeMap<BlobId, u64> {
+        if self.hosts_by_blob.is_empty() {
+            return BTreeMap::new();
+        }
         // The set of a job lists the project as it was when the batch started, so it has no outputs.
         let own_sets = start.file_sets.iter().filter(|(set_id, _)| matches!(set_id, FileSetId::Attempt(_)));
-        let entries = own_sets.filter(|_| !self.hosts_by_blob.is_empty()).flat_map(|(_, listing)| &listing.entries);
+        let entries = own_sets.flat_map(|(_, listing)| &listing.entries);
         let files = entries.filter_map(|entry| match entry.kind {
             FileEntryKind::File { size_bytes, .. } => Some((entry.blob()?, size_bytes)),
             _ => None,

@@ -76,7 +76,7 @@ impl<'a> PreparedBatch<'a> {
             heartbeat_interval,
             unhealthy_after,
             lease,
-            max_lease: self.batch.max_lease().filter(|_| may_lease_grow),
+            max_lease: if may_lease_grow { self.batch.max_lease() } else { None },
             waits_for_grown_leases: wait_for_hosts.is_none(),
             host_wait_timeout: wait_for_hosts.unwrap_or(lease.max(MIN_HOST_WAIT_TIMEOUT)),
             waits_for_initially_unreachable_hosts: self.recovered.may_have_running_agents
@@ -222,7 +222,7 @@ impl<'a> PreparedBatch<'a> {
                 directory.path(),
             );
             Ok(Arc::new(LaunchContext {
-                locale: context.locale.filter(|_| has_commands),
+                locale: if has_commands { context.locale } else { None },
                 working_dir: unless_current_dir(&batch.working_dir),
                 lease,
                 ..context

@@ -186,10 +186,10 @@ impl<'a> PreparedBatch<'a> {
                 // The total determines the zero-padding of the task directory names under `--results`. It must
                 // therefore be known in exactly the cases in which a batch that is not detached knows it.
                 let is_count_known = matches!(&job.values, JobValues::Lists(lists) if !lists.is_streamed());
-                prepared.total_tasks = prepared
-                    .total_tasks
-                    .filter(|_| is_count_known)
-                    .map(|total| total + prepared.recovered.fingerprints(id).len() as u64);
+                prepared.total_tasks = match prepared.total_tasks {
+                    Some(total) if is_count_known => Some(total + prepared.recovered.fingerprints(id).len() as u64),
+                    _ => None,
+                };
             }
         }
         Ok(prepared)

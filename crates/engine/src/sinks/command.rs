@@ -254,14 +254,16 @@ impl CommandSink {
             self.save_undelivered(task)?;
         }
         // Only declared outputs must be distinct. Tasks of a `--sync` job may write the same files.
-        let collision_message =
-            commit_outcome.notes.iter().filter(|_| task_files.has_declared_outputs()).find_map(|(_, note)| {
-                let OutputNoteKind::Renamed { conflicting_path, other_task: Some(other), .. } = note else {
-                    return None;
-                };
-                let path = printable(&String::from_utf8_lossy(conflicting_path));
-                Some(format!("output {path} was already written by task {}", self.naming.id(*other)))
-            });
+        if !task_files.has_declared_outputs() {
+            return Ok((commit_outcome, None));
+        }
+        let collision_message = commit_outcome.notes.iter().find_map(|(_, note)| {
+            let OutputNoteKind::Renamed { conflicting_path, other_task: Some(other), .. } = note else {
+                return None;
+            };
+            let path = printable(&String::from_utf8_lossy(conflicting_path));
+            Some(format!("output {path} was already written by task {}", self.naming.id(*other)))
+        });
         Ok((commit_outcome, collision_message))
     }
 }

@@ -173,7 +173,9 @@ impl DeliveryLoop {
                 for sink in self.sinks.iter_mut().filter_map(|sink| sink.as_command()) {
                     self.queue.extend(sink.take_remaining(should_defer_to_resume).map(QueuedAction::Report));
                 }
-                self.partly_printed_task = self.partly_printed_task.filter(|_| options.is_resumable);
+                if !options.is_resumable {
+                    self.partly_printed_task = None;
+                }
                 self.finish_options = Some(options);
             }
         }

@@ -33,7 +33,7 @@ impl JobSink for KernelSink {
         reporter: &mut dyn ResultReporter,
     ) -> io::Result<()> {
         let Some(sink) = &mut self.result_sink else { return Ok(()) };
-        if let Some(max_size) = reporter.preview_size().filter(|_| outcome.state == TaskLifecycle::Completed)
+        if outcome.state == TaskLifecycle::Completed && let Some(max_size) = reporter.preview_size()
             // A failed preview must not abort the batch.
             && let Ok(Some(patch)) = sink.preview(outcome.task.index, &self.results, max_size)
         {
@@ -50,7 +50,10 @@ impl JobSink for KernelSink {
     }
 
     fn finish(&mut self, is_complete: bool, _reporter: &mut dyn ResultReporter) -> io::Result<Option<SinkReport>> {
-        let Some(mut sink) = self.result_sink.take().filter(|_| is_complete) else { return Ok(None) };
+        let Some(mut sink) = self.result_sink.take() else { return Ok(None) };
+        if !is_complete {
+            return Ok(None);
+        }
         self.interrupted_tasks.iter().try_for_each(|task| sink.on_missing(*task, &self.results))?;
         sink.finish().map(Some)
     }

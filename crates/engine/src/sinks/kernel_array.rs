@@ -156,7 +156,10 @@ impl KernelArraySink {
     /// Counts a task as processed, and commits the run's output after the last one.
     fn finish_processing_task(&mut self, run_index: u32, run: &mut KernelRunState) -> io::Result<()> {
         run.unprocessed_task_count -= 1;
-        match run.writer.take_if(|_| run.unprocessed_task_count == 0) {
+        if run.unprocessed_task_count > 0 {
+            return Ok(());
+        }
+        match run.writer.take() {
             Some(writer) => self.commit_or_discard(run_index, writer).inspect_err(|_| run.abandon()),
             None => Ok(()),
         }

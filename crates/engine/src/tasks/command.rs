@@ -87,7 +87,10 @@ impl CommandTasks {
         let Workdir::Path(dir) = &self.job.workdir else { return None };
         let dir = dir.expand_text(values, number);
         // `~/` refers to the home directory on the host that runs the task.
-        let Some(root) = self.root.as_ref().filter(|_| !dir.starts_with(b"~/")) else { return Some(dir) };
+        if dir.starts_with(b"~/") {
+            return Some(dir);
+        }
+        let Some(root) = &self.root else { return Some(dir) };
         Some(root.join(OsStr::from_bytes(&dir)).into_os_string().into_vec())
     }
 

@@ -37,7 +37,9 @@ pub fn for_unfinished_tasks(batch: &Batch, recovered: &mut RecoveredState) -> Re
     let versions = SharedVersionIndex::restore(order, recovered);
     for (job, id) in batch.jobs.iter().zip((0..).map(JobId)) {
         for task in (0..recovered.count_tasks_with_values(id)).map(|index| TaskId { job: id, index }) {
-            if let Some(values) = recovered.take_values(task).filter(|_| !recovered.is_reported(task)) {
+            if let Some(values) = recovered.take_values(task)
+                && !recovered.is_reported(task)
+            {
                 collector.add_task(job, &values, task.index);
             }
         }

@@ -83,8 +83,8 @@ struct LoggingReporter {
 
 impl ResultReporter for LoggingReporter {
     fn prepare_output(&mut self, record: &TaskRecord, spool: &Spool) -> io::Result<Option<Vec<u8>>> {
-        if let Some(results_dir) =
-            self.logs.results_dir.as_mut().filter(|_| record.outcome.state != TaskLifecycle::Cancelled)
+        if record.outcome.state != TaskLifecycle::Cancelled
+            && let Some(results_dir) = self.logs.results_dir.as_mut()
         {
             results_dir.write_task(&self.logs.batch_id, record, spool)?;
         }
@@ -93,8 +93,12 @@ impl ResultReporter for LoggingReporter {
 
     fn on_task_finished(&mut self, record: &TaskRecord, spool: &Spool) -> io::Result<()> {
         self.inner.on_task_finished(record, spool)?;
-        let joblog = self.logs.joblog.as_mut().filter(|_| record.outcome.state != TaskLifecycle::Cancelled);
-        joblog.map_or(Ok(()), |joblog| joblog.write_task(record, count_output_bytes(record, spool)?))
+        if record.outcome.state != TaskLifecycle::Cancelled
+            && let Some(joblog) = &mut self.logs.joblog
+        {
+            joblog.write_task(record, count_output_bytes(record, spool)?)?;
+        }
+        Ok(())
     }
 
     fn stdout(&self) -> io::Result<Box<dyn Write + Send>> {

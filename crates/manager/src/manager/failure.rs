@@ -61,7 +61,7 @@ impl Manager {
         // A suspended replica stays PENDING, so it has no final error.
         let final_error = final_error.filter(|reason| !self.try_suspend_replica(task, reason));
         // Only the output of the task's final attempt is stored.
-        let accepted_attempt = final_error.as_ref().map(|_| attempt_info).filter(|_| has_result);
+        let accepted_attempt = (final_error.is_some() && has_result).then_some(attempt_info);
         self.effects.push(match accepted_attempt {
             Some(_) => ManagerEffect::AcceptResult { attempt, task, is_empty: false },
             None => ManagerEffect::DiscardResult { attempt },

@@ -83,9 +83,10 @@ impl Manager {
 
     fn needed_lease(&self, worker: &Worker) -> Duration {
         // A Slurm node or a pod costs its owner for as long as an abandoned agent runs.
-        let Some(max_lease) = self.config.max_lease.filter(|_| worker.capacity.allocation.is_none()) else {
+        if worker.capacity.allocation.is_some() {
             return self.config.lease;
-        };
+        }
+        let Some(max_lease) = self.config.max_lease else { return self.config.lease };
         let live_attempts = self.workers.attempts_of(worker).filter(|assignment| assignment.phase.is_live());
         let ages = live_attempts
             .filter_map(|assignment| Some(self.now.since(assignment.started_at?) + assignment.uncounted_time));

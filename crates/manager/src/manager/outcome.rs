@@ -376,7 +376,8 @@ impl Manager {
         // A CANCELLED task is reopened if the batch is resumed, and may then need the part of a result that has
         // arrived.
         if state != TaskState::Cancelled {
-            self.retries.set_failed_host(task, outcome.host.filter(|_| state == TaskState::Failed));
+            let failed_host = if state == TaskState::Failed { outcome.host } else { None };
+            self.retries.set_failed_host(task, failed_host);
             self.discard_lost_attempt(task);
         }
         if outcome.must_be_journaled() {

@@ -55,7 +55,9 @@ impl Manager {
 
     fn duplicate_attempt(&self, task: TaskId, attempt: AttemptId) -> Option<AttemptId> {
         let other = self.jobs.state(task).live_attempts().find(|other| *other != attempt);
-        other.filter(|_| self.services.contains(task.job) && self.jobs.allows_overlap(task))
+        let other = other?;
+        let may_have_duplicate = self.services.contains(task.job) && self.jobs.allows_overlap(task);
+        may_have_duplicate.then_some(other)
     }
 
     /// Returns the live replica attempts on a worker that have a duplicate, each paired with that duplicate.

@@ -204,7 +204,10 @@ impl Manager {
     /// Shuts down the services that are no longer needed. A service shuts down only after the services that depend on
     /// it.
     pub(super) fn shut_down_unneeded_services(&mut self) {
-        while let Some(job) = self.services.next_unneeded(self.is_stopping()).filter(|_| !self.config.is_follower) {
+        if self.config.is_follower {
+            return;
+        }
+        while let Some(job) = self.services.next_unneeded(self.is_stopping()) {
             self.shut_down_service(job);
             self.process_finish_events();
         }

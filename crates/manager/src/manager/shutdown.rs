@@ -106,7 +106,10 @@ impl Manager {
         // A follower, which replays the leading manager's records, never halts on its own. It must still receive the
         // outcomes of tasks that were running when the leader halted.
         let may_halt = !self.is_stopping() && !self.config.is_follower;
-        let Some(halt) = self.config.halt.filter(|_| may_halt) else { return };
+        if !may_halt {
+            return;
+        }
+        let Some(halt) = self.config.halt else { return };
         let was_halted_before_resume = self.recovery.schedule_mut().is_halted && !self.jobs.is_empty();
         let counts = self.shutdown.without_inherited_failures(self.jobs.counts());
         if was_halted_before_resume || is_halt_triggered(halt.condition, counts.completed, counts.failed) {

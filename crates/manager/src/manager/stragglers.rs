@@ -52,7 +52,10 @@ impl Manager {
             |job: JobId| *thresholds.entry(job).or_insert_with(|| self.jobs[job].durations.straggler_threshold());
         let as_straggler = |attempt: &AssignedAttempt| {
             let task = attempt.task;
-            let elapsed = self.now.since(attempt.started_at.filter(|_| attempt.phase == AttemptPhase::Running)?);
+            if attempt.phase != AttemptPhase::Running {
+                return None;
+            }
+            let elapsed = self.now.since(attempt.started_at?);
             let is_slow =
                 !attempt.is_sending_result && threshold_of(task.job).is_some_and(|threshold| elapsed > threshold);
             let is_only_attempt = self.jobs.state(task).live_attempts().count() == 1;

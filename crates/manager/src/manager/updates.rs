@@ -90,8 +90,9 @@ impl Manager {
                 }
             }
             let may_continue = self.services.current_update(job).is_some_and(|update| update.failures.is_empty());
-            if let Some(&next_attempt) =
-                outdated_attempts.first().filter(|_| may_continue && self.are_all_replicas_serving(job))
+            if may_continue
+                && let Some(&next_attempt) = outdated_attempts.first()
+                && self.are_all_replicas_serving(job)
             {
                 self.stop_for_replacement(next_attempt);
             }
@@ -135,8 +136,10 @@ impl Manager {
     /// Returns a message for each update that a failed replica has stopped.
     pub(super) fn describe_stopped_updates(&self) -> impl Iterator<Item = String> {
         self.services.ids().filter_map(|job| {
-            let (index, reason) =
-                self.services.current_update(job)?.failures.first_key_value().filter(|_| self.is_updating(job))?;
+            let (index, reason) = self.services.current_update(job)?.failures.first_key_value()?;
+            if !self.is_updating(job) {
+                return None;
+            }
             let name = &self.jobs[job].spec.name;
             let replica_number = u64::from(*index) + 1;
             Some(format!("the update of {name} is stopped because replica {replica_number} failed: {reason}"))

@@ -115,6 +115,9 @@ impl Manager {
     /// Returns the earliest deadline at which the manager needs a tick: the end of a wait for a disconnected agent, a
     /// preferred host or a successor, or of a retry delay, start delay or quarantine.
     pub fn next_wakeup(&self) -> Option<Timestamp> {
+        if self.has_finished() {
+            return None;
+        }
         let hold_expiry = self.fencing.holds().map(|hold| hold.expires_at).min();
         let retry_time = self.retries.delayed().first().map(|(retry_at, _)| *retry_at);
         let quarantine_expiry = self.host_health.quarantined_hosts().map(|(_, expires_at)| expires_at).min();
@@ -126,7 +129,7 @@ impl Manager {
             self.locality.next_deadline(self.now),
             self.scheduler.successor_waits.next_deadline(&self.jobs),
         ];
-        deadlines.into_iter().flatten().min().filter(|_| !self.has_finished())
+        deadlines.into_iter().flatten().min()
     }
 
     /// Returns true if any task's output files are being committed.
@@ -196,7 +199,9 @@ impl Manager {
     /// [`Manager::dependency_wait_reasons`].
     pub fn wait_reasons(&self) -> Vec<Explanation> {
         let mut reasons = Vec::new();
-        reasons.extend(self.admission.backpressure().reason().filter(|_| !self.queue.is_empty()).map(str::to_owned));
+        if !self.queue.is_empty() {
+            reasons.extend(self.admission.backpressure().reason().map(str::to_owned));
+        }
         reasons.extend(self.service_outage_reasons());
         self.add_resource_wait_reasons(&mut reasons);
         reasons.extend(self.describe_stopped_updates().take(MAX_LISTED_ITEMS));

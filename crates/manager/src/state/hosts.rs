@@ -189,11 +189,12 @@ impl HostTable {
     ) -> Option<ManagerReport> {
         let last_seen_times = workers.values().map(|worker| worker.last_seen);
         let last_contact = last_seen_times.chain(self.absences.values().map(|absence| absence.since)).max();
-        let Some(downtime) =
-            last_contact.filter(|_| workers.healthy_count() == 0).map(|last_contact| now.since(last_contact))
-        else {
-            self.reported_no_hosts = false;
-            return None;
+        let downtime = match last_contact {
+            Some(last_contact) if workers.healthy_count() == 0 => now.since(last_contact),
+            _ => {
+                self.reported_no_hosts = false;
+                return None;
+            }
         };
         // Any worker that is still connected is UNHEALTHY, so it has been silent long enough to report. A first launch
         // is no outage, however long it takes to upload the agent.

@@ -191,7 +191,10 @@ impl BatchDir {
     /// Reopens the piped input that a previous process saved, if one of the sources in `lists` is a pipe. `more_input`
     /// is appended to the saved input.
     pub fn reopen_pipe(&self, lists: &ValueLists, more_input: Option<File>) -> io::Result<()> {
-        let Some(name) = lists.pipe_name().filter(|_| SavedPipe::exists(&self.path)) else { return Ok(()) };
+        let Some(name) = lists.pipe_name() else { return Ok(()) };
+        if !SavedPipe::exists(&self.path) {
+            return Ok(());
+        }
         self.attach_pipe(SavedPipe::reopen(name, values::pipe_framing(lists), &self.path, more_input)?)
     }
 

@@ -220,7 +220,9 @@ impl SavedPipe {
     pub fn release_chunk(&self, chunk: &InputChunk, has_failed: bool) {
         let freeable_range = lock(&self.0.retention).finish_chunk(&chunk.body, has_failed);
         let backing_file = self.lock().backing_file.clone();
-        if let Some(backing_file) = backing_file.filter(|_| !freeable_range.is_empty()) {
+        if !freeable_range.is_empty()
+            && let Some(backing_file) = backing_file
+        {
             // If the file system does not support holes, the space is freed when the batch finishes.
             let _ = titan_platform::fs::punch_hole(
                 &backing_file.file,

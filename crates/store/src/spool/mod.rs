@@ -275,10 +275,13 @@ impl Spool {
     pub fn path(&self, task: TaskId) -> PathBuf {
         let packs = self.packs();
         let task_file = self.task_file_path(task);
-        packs
-            .task_pack_path(task)
-            .or_else(|| packs.damaged_pack_path().filter(|_| !task_file.exists()))
-            .unwrap_or(task_file)
+        if let Some(pack_path) = packs.task_pack_path(task) {
+            return pack_path;
+        }
+        match packs.damaged_pack_path() {
+            Some(pack_path) if !task_file.exists() => pack_path,
+            _ => task_file,
+        }
     }
 
     /// Deletes a task's result once it is no longer needed.

@@ -76,7 +76,8 @@ impl Spool {
     /// Removes a task's result, and retains its output as far as the budget allows. `attempt` is the attempt that
     /// produced the result, if it is known.
     pub fn remove_and_retain(&self, task: TaskId, attempt: Option<AttemptId>, class: OutputClass) {
-        if let Some(limit_bytes) = self.retained.stream_limit_bytes(class).filter(|_| self.packs().retains_output) {
+        let retains_output = self.packs().retains_output;
+        if retains_output && let Some(limit_bytes) = self.retained.stream_limit_bytes(class) {
             let packed_bytes = self.packs().release_task_result(task, /* should_retain */ true);
             match packed_bytes {
                 Some(size_bytes) => return self.retained.charge(class, size_bytes),
@@ -131,9 +132,10 @@ impl Spool {
     /// interrupted or lost. This is best effort, so errors are ignored.
     pub fn retain_discarded(&self, attempt: AttemptId, mut result: StoredResult) {
         let class = OutputClass::Unsuccessful;
-        let Some(limit_bytes) = self.retained.stream_limit_bytes(class).filter(|_| self.packs().retains_output) else {
+        let Some(limit_bytes) = self.retained.stream_limit_bytes(class) else { return };
+        if !self.packs().retains_output {
             return;
-        };
+        }
         let output = OutputLayout::measure(&mut result)
             .and_then(|layout| extract_output(&mut result, &layout.gaps(limit_bytes)));
         if let Some(output) = output.ok().filter(|output| !output.is_empty()) {

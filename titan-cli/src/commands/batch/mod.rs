@@ -168,8 +168,8 @@ pub(super) fn try_update_services(args: &BatchArgs) -> Result<Option<u8>, CliErr
             running_batch.id,
             running_batch.command("status -f")
         ));
-        if let Some(lock_holder) =
-            lock::batch_holder(&running_batch.path).filter(|_| !background::is_detached(&running_batch))
+        if let Some(lock_holder) = lock::batch_holder(&running_batch.path)
+            && !background::is_detached(&running_batch)
         {
             let cancel_command = running_batch.command("cancel");
             print_stderr(&format!(

@@ -93,7 +93,8 @@ pub(super) fn run(args: &CleanArgs) -> Result<u8, CliError> {
     let mut batch_hosts = BTreeMap::new();
     let mut keys = Vec::new();
     let mut has_failed_to_discard = false;
-    for batch in batches.into_iter().filter(|_| !args.caches) {
+    let batches_to_remove = if args.caches { Vec::new() } else { batches };
+    for batch in batches_to_remove {
         // These cannot be read after the removal.
         let key = batch.specification(&reject_legacy).map(|specification| retention_key(specification.secret));
         let detach_record = if args.discard { DetachRecord::read(&batch.path) } else { None };

@@ -235,7 +235,8 @@ impl EventDecoder<'_> {
                 summary,
             } => {
                 let wall_us = process.map(|process| process.wall_us).or(summary.map(|summary| summary.run_time_us));
-                let wall_time = wall_us.filter(|_| *state == TaskLifecycle::Completed).map(Duration::from_micros);
+                let wall_time =
+                    if *state == TaskLifecycle::Completed { wall_us } else { None }.map(Duration::from_micros);
                 let mut description = state.as_str().to_owned();
                 if let Some(reason) = reason {
                     description.push_str(&format!(": {}", printable(reason)));

@@ -19,7 +19,7 @@ use crate::exit::{self, CliError};
 pub(super) fn check_options(args: &MapArgs) -> Result<(), CliError> {
     gnu::check(args)?;
     let is_resuming = args.printing.resume || args.printing.resume_failed;
-    if let Some(path) = args.printing.results.as_ref().filter(|_| !is_resuming) {
+    if !is_resuming && let Some(path) = args.printing.results.as_ref() {
         results::check_empty(path).map_err(|error| {
             CliError::with_hint(exit::USAGE, format!("--results: {error}"), "specify a new or empty directory")
         })?;

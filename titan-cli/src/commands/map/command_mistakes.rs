@@ -25,7 +25,10 @@ pub(super) fn find_mistyped_separator(args: &MapArgs, has_sources: bool) -> Opti
             bytes.starts_with(b":::") || bytes.ends_with(b":::") || is_glued
         }
     };
-    let arg = args.command_and_sources.iter().find(is_mistyped).filter(|_| args.values.arg_sep.is_none())?;
+    if args.values.arg_sep.is_some() {
+        return None;
+    }
+    let arg = args.command_and_sources.iter().find(is_mistyped)?;
     Some(format!(
         "'{}' is an ordinary argument; to start a list of values, write ::: with a space on each side",
         shorten(&arg.to_string_lossy())

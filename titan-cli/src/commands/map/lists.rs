@@ -159,12 +159,16 @@ fn check_stdin_use(sources: &[ListSource], args: &MapArgs) -> Result<(), CliErro
 
 pub(crate) fn parse_read_options(options: &ValueOptions) -> Result<ValueReadOptions, CliError> {
     let column_format = parse_column_format(options)?;
+    let rows_per_task = match options.max_args {
+        Some(count) if !options.is_packed() => count.max(1) as usize,
+        _ => 1,
+    };
     Ok(ValueReadOptions {
         delimiter: parse_delimiter(options, column_format.is_some())?,
         skips_empty_values: options.no_run_if_empty,
         column_format,
         has_header: options.header.is_some(),
-        rows_per_task: options.max_args.filter(|_| !options.is_packed()).map_or(1, |count| count.max(1) as usize),
+        rows_per_task,
         links_all_sources: options.link,
         filter: RowFilter {
             trims_start: options.trim.as_ref().is_some_and(|sides| sides.contains('l')),

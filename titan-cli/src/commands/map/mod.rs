@@ -81,7 +81,9 @@ pub(crate) fn run(args: &MapArgs) -> Result<u8, CliError> {
     reporting.warn(unused_stdin::find_warning(args, &command, &sources));
     let slot_count = batch.cluster.hosts.iter().map(|host| host.guessed_slots() as usize).sum();
     let (mut lists, saved_pipe) = lists::build(args, sources, slot_count)?;
-    if let Some(saved_pipe) = saved_pipe.as_ref().filter(|_| args.printing.dry_run) {
+    if args.printing.dry_run
+        && let Some(saved_pipe) = saved_pipe.as_ref()
+    {
         saved_pipe.set_dry_run();
     }
     // Show warnings about the values only in a dry run. A real run opens the lists again later, and shows the warnings
@@ -92,6 +94,7 @@ pub(crate) fn run(args: &MapArgs) -> Result<u8, CliError> {
     let can_read_ahead = saved_pipe.is_none() && !args.split.is_active();
     let first_rows = task_inputs.peek(if can_read_ahead { INSPECTED_ROWS } else { 0 });
     let column_names: Vec<_> = task_inputs.headers.iter().flat_map(TableHeader::names).cloned().collect();
+    let task_count = if value_options.is_packed() { None } else { task_inputs.task_count };
     let parser = TemplateParser {
         default_placeholder: value_options.replace.as_deref().map_or(b"{}", OsStrExt::as_bytes),
         column_names: &column_names,
@@ -99,9 +102,7 @@ pub(crate) fn run(args: &MapArgs) -> Result<u8, CliError> {
         headers: &task_inputs.headers,
         custom_placeholders: &args.gnu.custom_placeholders,
         allows_regex_counts: value_options.replace.is_some() || args.split.is_active(),
-        plus: value_options
-            .plus
-            .then(|| PlusOptions { task_count: task_inputs.task_count.filter(|_| !value_options.is_packed()) }),
+        plus: value_options.plus.then_some(PlusOptions { task_count }),
     };
     reporting.warn(literal_syntax::find_warnings(args, &parser));
     reporting.warn(command_mistakes::find_misread_braces(args, &command, &parser, first_rows.first()));
@@ -134,9 +135,9 @@ pub(crate) fn run(args: &MapArgs) -> Result<u8, CliError> {
     check_first_tasks(args, &batch, &mut task_inputs)?;
     let retry_failed = args.printing.resume_failed;
     let append_to_logs = args.printing.resume || retry_failed;
-    let logged_tasks = match args.printing.joblog.as_ref().filter(|_| append_to_logs) {
-        Some(path) => joblog_resume::read_logged_tasks(path, retry_failed)?,
-        None => LoggedTasks::new(),
+    let logged_tasks = match &args.printing.joblog {
+        Some(path) if append_to_logs => joblog_resume::read_logged_tasks(path, retry_failed)?,
+        _ => LoggedTasks::new(),
     };
     if args.printing.dry_run {
         scripts::warn(&batch, &*frontend::terminal());

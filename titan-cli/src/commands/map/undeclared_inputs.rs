@@ -65,8 +65,10 @@ pub(super) fn check(
         Err(CliError::new(exit::USAGE, message))
     };
     // If all hosts are local, do not check the value: even if it matches a file, it may be intended only as a name.
-    let first_value = first_values.and_then(|values| values.first()).filter(|_| !remote_host_names.is_empty());
-    if let Some(value) = first_value.filter(|value| is_undeclared_file(value)) {
+    if !remote_host_names.is_empty()
+        && let Some(value) = first_values.and_then(|values| values.first())
+        && is_undeclared_file(value)
+    {
         return undeclared_error(value, "-i {}");
     }
     let relative_program_path = command.first().filter(|arg| arg.contains(&b'/') && arg.first() != Some(&b'/'));

@@ -100,7 +100,7 @@ pub(super) fn run(args: &RunArgs) -> Result<u8, CliError> {
 /// Plans the kernel run, which divides the work into tasks. Prints a notice if planning is slow.
 fn plan_with_notice(kernel_run: &KernelRun, is_quiet: bool) -> Result<Box<dyn KernelPlan>, CliError> {
     let (done_tx, done_rx) = mpsc::channel::<()>();
-    let kernel = kernels::find(&kernel_run.kernel).filter(|_| !is_quiet);
+    let kernel = if is_quiet { None } else { kernels::find(&kernel_run.kernel) };
     thread::spawn(move || {
         if let (Some(kernel), Err(RecvTimeoutError::Timeout)) = (kernel, done_rx.recv_timeout(PLANNING_NOTICE_DELAY)) {
             print_stderr(&format!("titan: {} {}", kernel.name(), kernel.planning_message()));

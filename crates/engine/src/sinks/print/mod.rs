@@ -138,12 +138,15 @@ impl OutputPrinter {
     /// Returns the task whose output an earlier process has partly printed. The rest of it must be printed before any
     /// other output.
     pub(super) fn partly_printed_task(&self) -> Option<TaskId> {
-        self.cursors.first_task().filter(|_| !self.is_live())
+        if self.is_live() { None } else { self.cursors.first_task() }
     }
 
     /// Returns the finish time that an earlier process recorded when it started to print this task.
     pub(super) fn recorded_finish_time(&self, outcome: &TaskOutcome) -> Option<Duration> {
-        let cursor = self.cursors.get((outcome.task, outcome.attempt)).filter(|_| !self.is_live());
+        if self.is_live() {
+            return None;
+        }
+        let cursor = self.cursors.get((outcome.task, outcome.attempt));
         cursor.map(|cursor| Duration::from_millis(cursor.ended_at_ms))
     }
 

@@ -214,7 +214,9 @@ impl PrintSource {
     fn peek(&self, max_bytes: usize) -> io::Result<Vec<u8>> {
         let mut block =
             vec![0; self.unread_range.end.saturating_sub(self.unread_range.start).min(max_bytes as u64) as usize];
-        if let Some(result) = self.result.as_ref().filter(|_| !block.is_empty()) {
+        if !block.is_empty()
+            && let Some(result) = self.result.as_ref()
+        {
             result.read_exact_at(&mut block, self.unread_range.start)?;
         }
         Ok(block)

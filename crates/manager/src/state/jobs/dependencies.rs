@@ -190,7 +190,9 @@ impl JobTable {
         for (dependency_index, dependency) in self[task.job].per_task_dependencies() {
             if let Some(progress) = self[task.job].joins.get(&dependency_index) {
                 let key = progress.join.downstream.key(group);
-                if let Some(index) = progress.first_unsuccessful(key).filter(|_| !dependency.allows_failure) {
+                if !dependency.allows_failure
+                    && let Some(index) = progress.first_unsuccessful(key)
+                {
                     return DependencyStatus::Unsatisfiable(
                         self.describe_failure(TaskId { job: dependency.job, index }),
                     );
