@@ -369,9 +369,10 @@ fn set_metadata(file: &File, header: &UploadHeader) -> io::Result<()> {
 
 /// Sets the modes and modification times of directories. Call this after their contents have been written.
 fn set_directory_metadata(root: &Path, headers: &[UploadHeader]) -> io::Result<()> {
-    headers.iter().try_for_each(|header| {
-        set_metadata(fs_err::File::open(root.join(OsStr::from_bytes(&header.destination)))?.file(), header)
-    })
+    for header in headers {
+        set_metadata(fs_err::File::open(root.join(OsStr::from_bytes(&header.destination)))?.file(), header)?;
+    }
+    Ok(())
 }
 
 /// Hard-links every file under `source_dir` into `destination_dir`, replacing existing files of the same name. Copies a

@@ -49,5 +49,8 @@ pub fn write_rows(
         None => vec![format_chunk(tasks)],
     };
     output.write_all(&format.header())?;
-    tasks.chunks(MAX_BUFFERED_ROWS).flat_map(format_chunks).try_for_each(|rows| output.write_all(&rows))
+    for rows in tasks.chunks(MAX_BUFFERED_ROWS).flat_map(format_chunks) {
+        output.write_all(&rows)?;
+    }
+    Ok(())
 }

@@ -60,7 +60,9 @@ impl TargetBatchArgs {
         }
         let mut reader = handle.local_history();
         reader.catch_up()?;
-        tasks.iter().try_for_each(|task| reader.history.select(task).map(drop))?;
+        for task in &tasks {
+            reader.history.select(task)?;
+        }
         let task_args: Vec<String> = tasks.iter().map(|task| quote_for_message(task.as_bytes())).collect();
         let hint = format!("name the batch first: {} {}", handle.stored.command(subcommand), task_args.join(" "));
         Err(CliError::with_hint(exit::USAGE, format!("batch '{}' not found", shorten(&self.batch)), hint))

@@ -98,9 +98,12 @@ impl<'a> CheckpointReplicator<'a> {
         // Upload from hard links, which keep their content even if newer checkpoints replace the originals.
         create_private_dir_all(&link_dir.join(checkpoints::CHECKPOINTS_DIR))?;
         let base_dir = self.daemon.directory.base_dir();
-        tasks.iter().try_for_each(|task| {
-            fs::hard_link(checkpoints::checkpoint_path(&base_dir, *task), checkpoints::checkpoint_path(link_dir, *task))
-        })?;
+        for task in tasks {
+            fs::hard_link(
+                checkpoints::checkpoint_path(&base_dir, *task),
+                checkpoints::checkpoint_path(link_dir, *task),
+            )?;
+        }
         let entries = UploadEntry::list_tree(link_dir, Path::new(""))?;
         upload_in_full(&mut self.daemon.network.connect(replica_id).await?, &entries).await
     }

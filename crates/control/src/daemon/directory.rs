@@ -182,12 +182,12 @@ impl DaemonRootDir {
     /// ancestors.
     pub(super) fn remove_if_empty(&self) {
         let home = dirs::home_dir().unwrap_or_default();
-        let _ = self
-            .0
-            .ancestors()
-            .take(if self.0.starts_with("/var/tmp") { 1 } else { 4 })
-            .take_while(|ancestor| *ancestor != home)
-            .try_for_each(fs::remove_dir);
+        let max_dir_count = if self.0.starts_with("/var/tmp") { 1 } else { 4 };
+        for dir in self.0.ancestors().take(max_dir_count) {
+            if dir == home || fs::remove_dir(dir).is_err() {
+                break;
+            }
+        }
     }
 }
 

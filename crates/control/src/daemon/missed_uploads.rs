@@ -64,9 +64,10 @@ fn missed_numbers(base_dir: &Path) -> BTreeSet<u64> {
 /// Adds fetched uploads to those that this replica has, and installs all of them in their original order.
 fn install_missed_uploads(incoming_dir: &Path, base_dir: &Path) -> io::Result<()> {
     install_upload(incoming_dir, &base_dir.join(MISSED_DIR))?;
-    missed_numbers(base_dir)
-        .into_iter()
-        .try_for_each(|number| install_upload(&base_dir.join(missed_upload_dir(number)), base_dir))
+    for number in missed_numbers(base_dir) {
+        install_upload(&base_dir.join(missed_upload_dir(number)), base_dir)?;
+    }
+    Ok(())
 }
 
 /// Uploads to `peers`, and removes those for which that fails. Fails if the remaining replicas are not enough.

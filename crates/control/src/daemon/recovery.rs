@@ -78,7 +78,9 @@ fn for_each_record(raft: &Raft, mut on_record: impl FnMut(StoredRecord) -> io::R
             return Ok(());
         }
         position += records.len() as u64;
-        records.into_iter().try_for_each(&mut on_record)?;
+        for record in records {
+            on_record(record)?;
+        }
     }
 }
 

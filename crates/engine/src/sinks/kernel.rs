@@ -54,7 +54,9 @@ impl JobSink for KernelSink {
         if !is_complete {
             return Ok(None);
         }
-        self.interrupted_tasks.iter().try_for_each(|task| sink.on_missing(*task, &self.results))?;
+        for task in &self.interrupted_tasks {
+            sink.on_missing(*task, &self.results)?;
+        }
         sink.finish().map(Some)
     }
 }

@@ -244,7 +244,9 @@ impl JobTasks for CommandTasks {
 pub fn task_files(job: &Job, values: &[Vec<u8>], number: u64, runs_in_scratch: bool) -> Result<TaskFiles, TaskError> {
     let shared_inputs = if job.dependencies.is_empty() { Vec::new() } else { job.shared_inputs.clone() };
     let mut files = TaskFiles { shared_inputs, is_synced: job.sync.is_some(), ..TaskFiles::default() };
-    job.checkpoint.iter().try_for_each(|checkpoint| checkpoint.expand_path(values, number).map(drop))?;
+    if let Some(checkpoint) = &job.checkpoint {
+        checkpoint.expand_path(values, number)?;
+    }
     job.check_row_paths(values, number)?;
     job.check_worker_line(values)?;
     files.inputs.extend(job.embedded_inputs(values)?);

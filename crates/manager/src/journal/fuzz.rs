@@ -58,7 +58,9 @@ fn corrupt_file_yields_prefix_or_error() {
 fn arbitrary_entries_replay_without_panic() {
     check!(|| {
         let mut payloads = encode_groups(&arbitrary_groups());
-        payloads.iter_mut().for_each(mutate::bytes);
+        for payload in &mut payloads {
+            mutate::bytes(payload);
+        }
         let file = encode_file(&payloads);
         with_memory_limit(BASE_MEMORY_LIMIT_BYTES + MAX_MEMORY_PER_FILE_BYTE * file.len(), || {
             let Ok(entries) = read_entries(&file) else { return };

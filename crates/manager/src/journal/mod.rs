@@ -168,7 +168,10 @@ fn append_group(writer: &mut WalWriter, entries: &[JournalEntry]) -> Result<(), 
         }
         Err(error) if entries.len() == 1 => {
             let halves = entries[0].split_in_half().ok_or(JournalError::TooLong(error))?;
-            halves.iter().try_for_each(|half| append_group(writer, std::slice::from_ref(half)))
+            for half in &halves {
+                append_group(writer, std::slice::from_ref(half))?;
+            }
+            Ok(())
         }
         Err(_) => {
             let (first, second) = entries.split_at(entries.len() / 2);

@@ -136,7 +136,10 @@ impl Manager {
         }
         match self.jobs.failure_cause(upstream) {
             failure_cause if gate == DependencyGate::Open => {
-                return failure_cause.into_iter().for_each(|cause| self.fail_gate_and_waiting_tasks(job, cause));
+                if let Some(cause) = failure_cause {
+                    self.fail_gate_and_waiting_tasks(job, cause);
+                }
+                return;
             }
             Some(cause) if !allows_failure => self.jobs.fail_gate(job, cause),
             _ => self.jobs.try_open_gate(job, &self.services),

@@ -172,7 +172,10 @@ impl BatchHistory {
             ManagerRecord::JobClosed { job } => return self.tasks.close(job),
             ManagerRecord::ValuesAppended { first_task, values, .. } => {
                 let tasks = first_task.and_following();
-                return tasks.zip(&values).for_each(|(task, values)| self.tasks.set_values(task, values));
+                for (task, values) in tasks.zip(&values) {
+                    self.tasks.set_values(task, values);
+                }
+                return;
             }
             ManagerRecord::AttemptAssigned { task, attempt, host } => {
                 self.tasks.clear_cancellation(task);

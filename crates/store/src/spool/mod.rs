@@ -224,9 +224,10 @@ impl Spool {
         packs.load()?;
         let packed_results: BTreeMap<AttemptId, Vec<u8>> =
             packs.read_unrecorded(is_exit_recorded)?.into_iter().collect();
-        packed_results
-            .into_iter()
-            .try_for_each(|(attempt, result)| visit(attempt, StoredResult::InMemory(Cursor::new(result))))
+        for (attempt, result) in packed_results {
+            visit(attempt, StoredResult::InMemory(Cursor::new(result)))?;
+        }
+        Ok(())
     }
 
     /// Deletes the files of all unassigned results. Their stdout and stderr are retained for `titan logs`.

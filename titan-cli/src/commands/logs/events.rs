@@ -53,13 +53,14 @@ pub(super) async fn print_events(
         new_events.sort_by_key(|(run, _, event)| (*run, event.at_ms));
         printed_keys.extend(new_events.iter().map(|(_, key, _)| key));
         print_buffered(&mut |output| {
-            new_events.iter().try_for_each(|(.., event)| {
+            for (.., event) in &new_events {
                 if args.json {
-                    writeln!(output, "{}", format_line("event", event.to_json(history)))
+                    writeln!(output, "{}", format_line("event", event.to_json(history)))?;
                 } else {
-                    writeln!(output, "{}", event.to_text(history))
+                    writeln!(output, "{}", event.to_text(history))?;
                 }
-            })
+            }
+            Ok(())
         })?;
         // The status and the journal of a detached batch are fetched separately, so either one may show that the batch
         // has finished one poll before the other.

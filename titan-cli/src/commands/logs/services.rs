@@ -63,10 +63,13 @@ impl ServiceLogs {
         is_last_poll: bool,
     ) -> Result<(), CliError> {
         let progress = BatchProgress::read(batch_dir).unwrap_or_default();
-        self.0.iter_mut().try_for_each(|printer| match find_remote_tail(&progress, printer.task) {
-            Some(remote_tail) => printer.print_from_remote_tail(remote_tail, as_json, is_last_poll),
-            None => printer.print_from_files(batch_dir, as_json, is_last_poll),
-        })
+        for printer in &mut self.0 {
+            match find_remote_tail(&progress, printer.task) {
+                Some(remote_tail) => printer.print_from_remote_tail(remote_tail, as_json, is_last_poll)?,
+                None => printer.print_from_files(batch_dir, as_json, is_last_poll)?,
+            }
+        }
+        Ok(())
     }
 }
 

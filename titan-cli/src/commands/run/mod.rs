@@ -114,10 +114,12 @@ fn plan_with_notice(kernel_run: &KernelRun, is_quiet: bool) -> Result<Box<dyn Ke
 
 /// Checks that stdout can accept any kernel output that a resumed batch would write to it.
 pub(super) fn check_stdout_targets(batch: &Batch) -> Result<(), CliError> {
-    batch.jobs.iter().try_for_each(|job| match &job.run {
-        RunSpec::Kernel(kernel_run) => checks::check_stdout_target(kernel_run, batch.output.json),
-        _ => Ok(()),
-    })
+    for job in &batch.jobs {
+        if let RunSpec::Kernel(kernel_run) = &job.run {
+            checks::check_stdout_target(kernel_run, batch.output.json)?;
+        }
+    }
+    Ok(())
 }
 
 fn print_dry_run(plan: &dyn KernelPlan, batch: &Batch) -> Result<u8, CliError> {
