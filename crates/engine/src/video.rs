@@ -122,9 +122,13 @@ pub fn codec_warning(format: &str) -> Option<String> {
         Ok(codec_list) => codec_list,
         Err(error) => return Some(format!("{error}; reinstall it, or write a .{RAW_VIDEO_EXTENSION} file")),
     };
-    codec_options(&codec_list, format).is_none().then(|| {
-        format!("{ENCODER_PROGRAM} has no H.264, VP9 or AV1 encoder for this format, so browsers may not play the video; install an {ENCODER_PROGRAM} with libx264 and libvpx")
-    })
+    if codec_options(&codec_list, format).is_some() {
+        return None;
+    }
+    Some(format!(
+        "{ENCODER_PROGRAM} has no H.264, VP9 or AV1 encoder for this format, so browsers may not play the video; \
+         install an {ENCODER_PROGRAM} with libx264 and libvpx"
+    ))
 }
 
 /// A running ffmpeg process. It exits when its [`FrameWriter`] is dropped.

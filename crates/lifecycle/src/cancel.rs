@@ -110,7 +110,7 @@ impl BatchHandle {
             return;
         };
         // The local journal of a detached batch is outdated, but its last status shows which hosts were silent.
-        let status = self.is_detached().then(|| BatchView::load(&self.stored).ok()).flatten();
+        let status = if self.is_detached() { BatchView::load(&self.stored).ok() } else { None };
         let host_names = match &status {
             Some(status) => status.progress.silent_hosts(),
             None => Vec::from_iter(recovered.unconfirmed_hosts()),

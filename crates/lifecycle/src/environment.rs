@@ -55,12 +55,13 @@ pub(crate) fn describe_changes(batch: &Batch, directory: &BatchDir) -> Option<St
         Some(format!("{} ({change})", printable(name)))
     };
     let changes: Vec<String> = names.into_iter().filter_map(describe).collect();
-    (!changes.is_empty()).then(|| {
-        format!(
-            "warning: local tasks get the current environment, which differs from the one that the batch started with: {}",
-            changes.join(", ")
-        )
-    })
+    if changes.is_empty() {
+        return None;
+    }
+    Some(format!(
+        "warning: local tasks get the current environment, which differs from the one that the batch started with: {}",
+        changes.join(", ")
+    ))
 }
 
 /// Returns `true` if a task could get the variable from Titan's own environment.

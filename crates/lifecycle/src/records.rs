@@ -69,7 +69,7 @@ pub fn remove_all(store: &BatchStore, is_dry_run: bool) -> io::Result<Vec<Record
     for batch in store.list() {
         save_before_removal(&batch);
     }
-    let _lock = store.records_dir().exists().then(|| RecordStore::lock(store)).transpose()?;
+    let _lock = if store.records_dir().exists() { Some(RecordStore::lock(store)?) } else { None };
     let files = store::list(store);
     for file in &files {
         std::fs::remove_file(&file.path)?;

@@ -70,14 +70,15 @@ pub(crate) fn describe_ignored_errors(batch: &Batch) -> Option<String> {
     // A persistent worker reports each status itself, and is meant to continue.
     let ordinary_jobs = batch.jobs.iter().filter(|job| !job.is_persistent);
     let names: Vec<String> = ordinary_jobs.filter(continues).map(|job| format!("'{}'", job.name)).collect();
-    (!names.is_empty()).then(|| {
-        format!(
-            "only the last command of the script decides the result of {}; to stop at the first error, start it with \
+    if names.is_empty() {
+        return None;
+    }
+    Some(format!(
+        "only the last command of the script decides the result of {}; to stop at the first error, start it with \
              'set -e', or {}",
-            names.join(", "),
-            setting(batch, "bash -euo pipefail")
-        )
-    })
+        names.join(", "),
+        setting(batch, "bash -euo pipefail")
+    ))
 }
 
 /// Suggests Bash if `error_text`, which is a task's stderr or the reason of its failure, shows that `sh` has rejected

@@ -20,7 +20,10 @@ pub(crate) fn observer(batch: &Batch, frontend: Arc<dyn Frontend>) -> Option<Val
         JobValues::Dynamic => true,
         JobValues::Array(_) | JobValues::OnHost(_) | JobValues::Deferred(_) => false,
     };
-    let batch = is_streamed.then(|| batch.clone())?;
+    if !is_streamed {
+        return None;
+    }
+    let batch = batch.clone();
     let are_commands = batch.jobs[0].run == RunSpec::Shell(ShellTemplate::of_values());
     // Later rows may omit optional columns, so only the first one shows that a placeholder is wrong.
     let mut remaining_tasks = if are_commands { CHECKED_TASKS } else { 1 };
@@ -44,11 +47,12 @@ pub(crate) fn observer(batch: &Batch, frontend: Arc<dyn Frontend>) -> Option<Val
 
 fn describe_missing_value(job: &Job, value_count: usize) -> Option<String> {
     let position = job.run.templates().iter().filter_map(Template::highest_position).max()?;
-    (position > value_count).then(|| {
-        format!(
-            "placeholder {{{position}}} is replaced by nothing, because the first task has {}; for a count in a regular \
+    if position <= value_count {
+        return None;
+    }
+    Some(format!(
+        "placeholder {{{position}}} is replaced by nothing, because the first task has {}; for a count in a regular \
              expression, write {{{position},{position}}}",
-            pluralize(value_count as u64, "value")
-        )
-    })
+        pluralize(value_count as u64, "value")
+    ))
 }

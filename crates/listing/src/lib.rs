@@ -43,7 +43,7 @@ pub fn write_rows(
     output: &mut dyn Write,
 ) -> io::Result<()> {
     let format_chunk = |chunk: &[TaskId]| format.rows(&mut chunk.iter().map(|task| history.task(*task)));
-    let pool = (tasks.len() > MAX_BUFFERED_ROWS).then(|| ThreadPoolBuilder::new().build().ok()).flatten();
+    let pool = if tasks.len() > MAX_BUFFERED_ROWS { ThreadPoolBuilder::new().build().ok() } else { None };
     let format_chunks = |tasks: &[TaskId]| match &pool {
         Some(pool) => pool.install(|| tasks.par_chunks(ROWS_PER_CHUNK).map(format_chunk).collect()),
         None => vec![format_chunk(tasks)],

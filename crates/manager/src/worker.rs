@@ -167,8 +167,10 @@ impl Worker {
     pub(crate) fn slot_limit(&self) -> Option<SlotLimit> {
         let shared_slots = self.usage.shared_slots;
         let needs_limit = self.queue_len > 0 && shared_slots < self.usable_slots;
-        needs_limit
-            .then(|| SlotLimit { shared_slots, dedicated_attempts: self.dedicated_attempts.iter().copied().collect() })
+        if !needs_limit {
+            return None;
+        }
+        Some(SlotLimit { shared_slots, dedicated_attempts: self.dedicated_attempts.iter().copied().collect() })
     }
 
     /// Returns the number of assigned attempts that need a slot, whether running or queued.

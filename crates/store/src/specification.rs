@@ -202,7 +202,10 @@ fn parse_sections(bytes: &[u8]) -> Option<(u8, BatchHeader, &[u8])> {
     let (header, rest) = split_section(rest)?;
     let (body, rest) = split_section(rest)?;
     let is_valid = (1..=BODY_VERSION).contains(body_version) && rest.is_empty();
-    is_valid.then(|| Some((*body_version, codec::decode_large(header).ok()?, body)))?
+    if !is_valid {
+        return None;
+    }
+    Some((*body_version, codec::decode_large(header).ok()?, body))
 }
 
 /// Splits off the first section and verifies its checksum. Returns the section and the remaining bytes.

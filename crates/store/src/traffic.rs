@@ -34,8 +34,10 @@ impl TrafficTotals {
     /// Returns the bytes sent to a host, or `None` if the journal has no traffic entries. Titan 0.1.0 did not write
     /// any.
     pub fn sent_bytes(&self, host_id: u32) -> Option<u64> {
-        (!self.recorded_traffic.is_empty())
-            .then(|| self.recorded_traffic.get(&host_id).map_or(0, |traffic| traffic.sent_bytes))
+        if self.recorded_traffic.is_empty() {
+            return None;
+        }
+        Some(self.recorded_traffic.get(&host_id).map_or(0, |traffic| traffic.sent_bytes))
     }
 
     /// Returns the bytes received from a host.

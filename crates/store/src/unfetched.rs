@@ -107,7 +107,7 @@ fn unreported_attempts<'h>(
     history: &'h BatchHistory,
 ) -> Result<Vec<(&'h str, TaskId, AttemptId)>, Error> {
     let is_incomplete = history.tasks().any(|task| task.state != TaskLifecycle::Completed);
-    let recovered = is_incomplete.then(|| view::recover_state(batch_dir)).transpose()?.unwrap_or_default();
+    let recovered = if is_incomplete { view::recover_state(batch_dir)? } else { RecoveredState::default() };
     let unconfirmed_hosts = recovered.unconfirmed_hosts();
     let commands = history.tasks().filter(|task| batch.jobs.get(task.task.job.0 as usize).is_some_and(Job::is_command));
     let attempts = commands.flat_map(|task| task.attempts()).filter_map(|attempt| {

@@ -124,7 +124,8 @@ impl BatchView {
     /// Builds the view of a local batch. `holder` is the process that runs it, if any.
     pub fn from_history(batch: &StoredBatch, holder: Option<LockHolder>, history: &BatchHistory) -> Self {
         let mut progress = history.progress();
-        progress.expected_total = progress.is_growing.then(|| task_count::read(&batch.path, progress.total)).flatten();
+        progress.expected_total =
+            if progress.is_growing { task_count::read(&batch.path, progress.total) } else { None };
         progress.upload = HandoverUploadFile::read(&batch.path);
         let outcome = progress.end_marker.take();
         let state = match (&holder, EndMarker::read(&batch.path).or(outcome)) {

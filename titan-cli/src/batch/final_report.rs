@@ -75,7 +75,7 @@ impl FinalReport<'_> {
         let summary_text = || {
             let has_failures = !self.summary.totals.failure_groups.as_slice().is_empty();
             let read_history = || HistoryReader::read_stopped(directory.path(), Some((*batch).clone())).ok();
-            let history = has_failures.then(read_history).flatten();
+            let history = if has_failures { read_history() } else { None };
             let next_steps = self.format_next_steps(history.as_ref());
             SummaryFormatter { summary: self.summary, progress, batch, mode, history }.format() + &next_steps
         };

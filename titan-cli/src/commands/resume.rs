@@ -121,7 +121,7 @@ pub(super) fn run(args: &ResumeArgs) -> Result<u8, CliError> {
             InputVersionArg::Old => InputVersion::Old,
             InputVersionArg::New => InputVersion::New,
         }),
-        hosts: args.hosts.to_request().specifies_hosts().then(|| args.hosts.select()).transpose()?,
+        hosts: if args.hosts.to_request().specifies_hosts() { Some(args.hosts.select()?) } else { None },
         more_values: args.arg_file.as_deref().map(open_values).transpose()?,
         jobs: args.hosts.jobs,
         limits: TaskLimits { timeout: args.timeout, memory_bytes: args.memory },

@@ -67,12 +67,12 @@ impl OutputReplay {
         } else if !was_truncated {
             replay.start_offsets = [stdout_offset, stderr_offset];
             replay.offsets = [stdout_offset, stderr_offset];
-            messages.extend((stdout_offset > 0).then(|| {
-                format!(
+            if stdout_offset > 0 {
+                messages.push(format!(
                     "titan: continuing after the {stdout_offset} bytes that an interrupted 'titan attach' printed; to print \
                      everything, attach again afterwards"
-                )
-            }));
+                ));
+            }
             messages.extend(was_killed_while_writing.then(|| REPEATED_OUTPUT_WARNING.to_owned()));
         }
         replay.cursor = Some(cursor);

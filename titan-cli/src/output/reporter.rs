@@ -61,7 +61,7 @@ impl TaskReporter {
         let output_mode = batch.output.mode.clone();
         let prints_output = batch.kind != BatchKind::Kernel && (output_mode.is_json() || !output_mode.is_muted());
         let create_console = || StdioConsole::new(progress.renderer.clone(), batch.is_embedded());
-        let stdio_console = prints_output.then(create_console).transpose()?;
+        let stdio_console = if prints_output { Some(create_console()?) } else { None };
         let console = stdio_console.map(|stdio_console| (stdio_console, backlog_limits(directory.path())));
         let preview = progress.preview_area.map(|area| (progress.renderer.clone(), area));
         Ok(Self {
@@ -89,7 +89,6 @@ impl ResultReporter for TaskReporter {
     }
 
     fn prepare_output(&mut self, record: &TaskRecord, spool: &Spool) -> io::Result<Option<Vec<u8>>> {
-        let is_not_cancelled = record.outcome.state != TaskLifecycle::Cancelled;
         if self.output_mode == TaskOutputMode::LiveJson {
             return Ok(Some((embedded_json_line(record, &self.batch_id) + "\n").into_bytes()));
         }

@@ -155,7 +155,7 @@ impl ProgressDisplay {
         };
         let wants_preview =
             output.progress == ProgressMode::Auto && mode == ProgressMode::Bar && batch.kind == BatchKind::Kernel;
-        let preview_area = wants_preview.then(|| bars::available_preview_area(host_count)).flatten();
+        let preview_area = if wants_preview { bars::available_preview_area(host_count) } else { None };
         let renderer: Box<dyn Renderer> = match mode {
             ProgressMode::Bar => Box::new(bars::BarRenderer::new(&batch.name, preview_area)),
             ProgressMode::None | ProgressMode::Json => Box::new(MessageOnlyRenderer),
@@ -390,8 +390,8 @@ impl BatchObserver for ProgressDisplay {
         if let Notification::SessionLost { host, .. } | Notification::HostJoined { host, .. } = notification {
             self.reported_events.remove(&DedupKey::LaunchFailed(*host));
         }
-        if let Some(event) =
-            self.prints_json_events.then(|| events::format_notification(notification, &self.monitor.tally)).flatten()
+        if self.prints_json_events
+            && let Some(event) = events::format_notification(notification, &self.monitor.tally)
         {
             self.print_raw(event);
         }

@@ -102,10 +102,11 @@ impl SummaryFormatter<'_> {
         let HostTraffic { sent_bytes, received_bytes } = self.summary.tally.total_traffic();
         let was_bottleneck = self.summary.tally.was_link_bottleneck(self.summary.ended_at);
         let bottleneck_suffix = if was_bottleneck { "; the network was the bottleneck" } else { "" };
-        (!self.batch.cluster.is_local() && (was_bottleneck || sent_bytes + received_bytes >= MIN_LISTED_TRAFFIC_BYTES))
-            .then(|| {
-                format!("  sent {}, received {}{bottleneck_suffix}", human_size(sent_bytes), human_size(received_bytes))
-            })
+        let is_significant = was_bottleneck || sent_bytes + received_bytes >= MIN_LISTED_TRAFFIC_BYTES;
+        if self.batch.cluster.is_local() || !is_significant {
+            return None;
+        }
+        Some(format!("  sent {}, received {}{bottleneck_suffix}", human_size(sent_bytes), human_size(received_bytes)))
     }
 
     fn headline(&self) -> String {

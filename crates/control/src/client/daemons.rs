@@ -425,14 +425,15 @@ async fn send_keepalives(connection: Arc<Mutex<DaemonConnection>>) {
 fn format_skew_warning(host_name: &str, skew_ms: i128) -> Option<String> {
     let skew = Duration::from_secs((skew_ms.unsigned_abs() / 1000) as u64);
     let direction = if skew_ms > 0 { "ahead of" } else { "behind" };
-    (skew > MAX_CLOCK_SKEW).then(|| {
-        format!(
-            "clock skew: the clock of {} is {} {direction} the local one; the batch is not affected, but times in logs and \
+    if skew <= MAX_CLOCK_SKEW {
+        return None;
+    }
+    Some(format!(
+        "clock skew: the clock of {} is {} {direction} the local one; the batch is not affected, but times in logs and \
              reports may be wrong",
-            printable(host_name),
-            human_duration(skew)
-        )
-    })
+        printable(host_name),
+        human_duration(skew)
+    ))
 }
 
 fn host_error(host: &Host, error: &dyn std::error::Error) -> Error {

@@ -89,7 +89,7 @@ impl BatchDriver<'_> {
                 self.dispatch_staged(staged);
                 self.apply_ready_effects(self.core.clock.now());
             }
-            next = (started_at.elapsed() < MAX_DISPATCH_TIME).then(|| self.staging.try_next()).flatten();
+            next = if started_at.elapsed() < MAX_DISPATCH_TIME { self.staging.try_next() } else { None };
         }
     }
 

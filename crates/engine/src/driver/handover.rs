@@ -127,11 +127,11 @@ impl BatchDriver<'_> {
             *last_growth = (counts.total, Instant::now());
         }
         let has_pipe_timed_out = self.directory.saved_pipe().is_some() && started_at.elapsed() > PIPE_TIMEOUT;
-        (self.core.manager.has_open_jobs() && (has_pipe_timed_out || last_growth.1.elapsed() > VALUES_IDLE_TIMEOUT))
-            .then(|| {
-                Refusal::new("it is still waiting for more input values")
-                    .with_hint("detach it once its input has ended")
-            })
+        let has_stalled = has_pipe_timed_out || last_growth.1.elapsed() > VALUES_IDLE_TIMEOUT;
+        if !self.core.manager.has_open_jobs() || !has_stalled {
+            return None;
+        }
+        Some(Refusal::new("it is still waiting for more input values").with_hint("detach it once its input has ended"))
     }
 
     /// Undoes the steps of a handover: restores the read-ahead limit on values, and stops draining hosts. A request

@@ -97,8 +97,10 @@ impl OfferedFiles {
 
     /// Returns the blob that stands for the entries of `listing`, unless they are sent in messages.
     fn list_blob<'l>(&self, listing: &'l InputListing) -> Option<&'l (BlobId, Arc<[u8]>)> {
-        (self.sends_lists_as_blobs && listing.entries.len() >= MIN_LIST_BLOB_ENTRIES)
-            .then(|| listing.encoded_entries())?
+        if !self.sends_lists_as_blobs || listing.entries.len() < MIN_LIST_BLOB_ENTRIES {
+            return None;
+        }
+        listing.encoded_entries()
     }
     /// Offers a set of files for an attempt. Returns the messages that list the set, or no messages if the agent
     /// already has the listing.

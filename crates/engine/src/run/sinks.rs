@@ -107,8 +107,9 @@ impl PreparedBatch<'_> {
         }
         let mut file_sinks = Vec::new();
         for job in self.job_ids() {
-            file_sinks
-                .push(jobs_with_successors.contains(&job).then(|| self.create_sink(job, &context, None)).transpose()?);
+            let sink =
+                if jobs_with_successors.contains(&job) { Some(self.create_sink(job, &context, None)?) } else { None };
+            file_sinks.push(sink);
         }
         // An earlier leader committed the output files of these tasks on its own host, so commit them again on this
         // host.

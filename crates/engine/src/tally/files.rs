@@ -288,7 +288,10 @@ impl FileSummary {
 /// Returns a warning about the jobs that ran before one of their dependencies was retried, if there are any.
 fn outdated_warning(directory: &Path, batch: &Batch, history: &BatchHistory) -> Option<String> {
     let BatchKind::File(_) = &batch.kind else { return None };
-    let jobs = batch.continues_after_failures().then(|| outdated_jobs(history, batch))?;
+    if !batch.continues_after_failures() {
+        return None;
+    }
+    let jobs = outdated_jobs(history, batch);
     let job_names: Vec<Vec<u8>> = jobs.iter().map(|job| batch.jobs[job.0 as usize].name.clone().into_bytes()).collect();
     // The temporary outputs that `--only` would need have been removed.
     let has_temporary_jobs = batch.jobs.iter().any(|job| job.temporary_for.is_some());

@@ -32,9 +32,10 @@ pub(super) fn outdated_jobs(history: &BatchHistory, batch: &Batch) -> BTreeSet<J
     for (&job, &first_start) in &first_start_by_job {
         // Tests whether a task of `job` depends on the retried task, but started before the retry did.
         let started_before_retry_of = |&(task, retry_start): &(TaskId, AttemptIndex)| {
-            let successors = (task.job < job && first_start < retry_start)
-                .then(|| dependency_order.related_tasks(task, job))
-                .flatten();
+            if task.job >= job || first_start >= retry_start {
+                return false;
+            }
+            let successors = dependency_order.related_tasks(task, job);
             let next_started = |task| starts.range(task..).next().map(|(task, _)| *task);
             successors.is_some_and(|tasks| tasks.intersect(next_started).any(|task| starts[&task] < retry_start))
         };

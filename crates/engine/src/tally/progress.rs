@@ -77,8 +77,10 @@ pub fn describe_gpu_wait(tally: &BatchTally, manager: &Manager) -> Option<Explan
         .iter()
         .map(|(host, reason)| format!("on {}, {reason}", tally.host_name(*host)))
         .collect();
-    (!host_descriptions.is_empty())
-        .then(|| format!("tasks are waiting for a free GPU: {}", host_descriptions.join("; ")).into())
+    if host_descriptions.is_empty() {
+        return None;
+    }
+    Some(format!("tasks are waiting for a free GPU: {}", host_descriptions.join("; ")).into())
 }
 
 /// Describes the hosts that receive no tasks although tasks are waiting, with the reason.
@@ -96,12 +98,14 @@ pub fn describe_idle_hosts(tally: &BatchTally, manager: &Manager) -> Vec<Explana
         (quarantined_hosts.collect(), "quarantined (--quarantine)", false),
     ];
     let describe_hosts = |(hosts, reason, can_undrain): &(Vec<HostId>, &str, bool)| {
+        if hosts.is_empty() {
+            return None;
+        }
         let names: Vec<&str> = hosts.iter().take(MAX_LISTED_HOSTS).map(|host| tally.host_name(*host)).collect();
         let ellipsis = if hosts.len() > names.len() { ", …" } else { "" };
         let host_args: Vec<String> = names.iter().map(|name| quote_for_message(name.as_bytes())).collect();
         let idle = Explanation::from(format!("no tasks start on {}{ellipsis}: {reason}", names.join(", ")));
-        (!hosts.is_empty())
-            .then(|| if *can_undrain { idle.suggesting("undo with", "host undrain", &host_args) } else { idle })
+        Some(if *can_undrain { idle.suggesting("undo with", "host undrain", &host_args) } else { idle })
     };
     hosts_by_reason.iter().filter_map(describe_hosts).collect()
 }

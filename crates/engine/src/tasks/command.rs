@@ -223,7 +223,10 @@ impl JobTasks for CommandTasks {
     }
 
     fn finish_chunk(&self, index: u32) -> Option<InputChunk> {
-        let chunk = self.job.stdin.is_chunk().then(|| InputChunk::from_values(&self.substitution_values(index)?))?;
+        if !self.job.stdin.is_chunk() {
+            return None;
+        }
+        let chunk = self.substitution_values(index).and_then(|values| InputChunk::from_values(&values));
         self.table().inspect(|table| table.mark_dispatched(index));
         chunk
     }

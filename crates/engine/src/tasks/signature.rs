@@ -155,7 +155,10 @@ impl Signer {
     /// Returns the value of a variable that local tasks inherit.
     fn local_value(&self, name: &[u8]) -> Option<Vec<u8>> {
         let is_inherited = self.has_local_host && !SHELL_VARIABLES.contains(&name);
-        is_inherited.then(|| std::env::var_os(OsStr::from_bytes(name))).flatten().map(OsStringExt::into_vec)
+        if !is_inherited {
+            return None;
+        }
+        std::env::var_os(OsStr::from_bytes(name)).map(OsStringExt::into_vec)
     }
 
     pub(super) fn named_paths(&self, tasks: &CommandTasks, index: u32) -> NamedPaths {

@@ -233,8 +233,10 @@ fn setup_script(job: &Job) -> Option<Vec<u8>> {
     .into_iter()
     .flatten()
     .collect::<String>();
-    (job.has_environment() || job.setup.is_some())
-        .then(|| [prefix.as_bytes(), &TaskCommand::setup_script(job).unwrap_or_default()].concat())
+    if !job.has_environment() && job.setup.is_none() {
+        return None;
+    }
+    Some([prefix.as_bytes(), &TaskCommand::setup_script(job).unwrap_or_default()].concat())
 }
 
 /// Returns true if the setup script runs in a copy of the shared inputs, which is the case if the job uses `--sync` or

@@ -83,11 +83,9 @@ pub fn skip_finished_tasks(
                 let record = ManagerRecord::Saved(SavedState::FailureInherited { task });
                 journal_entries.push(JournalEntry::Manager { record, at_ms: now_ms() });
             }
-            command_mismatches.extend((!eq_ignoring_quoting(logged_command, &command)).then_some((
-                index,
-                logged_command,
-                command,
-            )));
+            if !eq_ignoring_quoting(logged_command, &command) {
+                command_mismatches.push((index, logged_command, command));
+            }
             journal_entries.extend([
                 JournalEntry::Manager { record: skipped_record(task, *succeeded), at_ms: now_ms() },
                 JournalEntry::TaskReported { task },

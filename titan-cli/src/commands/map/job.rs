@@ -104,7 +104,7 @@ pub(crate) fn build(
         project_dir: ProjectDir::find(Path::new("."), std::env::home_dir().as_deref()),
         workdir: process.workdir.as_ref().map(parse_workdir),
         sync: files.sync.then_some(true),
-        exclude: (!files.exclude.is_empty()).then(|| exclude_patterns.collect()).transpose()?,
+        exclude: if files.exclude.is_empty() { None } else { Some(exclude_patterns.collect::<Result<_, _>>()?) },
         shared_inputs: Some(shared_inputs.collect::<Result<_, _>>()?),
         venv: process.venv.clone().map(|file| file.map_or(VenvSource::Project, VenvSource::RequirementsFile)),
         conda: Some(process.conda.clone()),

@@ -21,7 +21,10 @@ impl PrecomputedFile {
     #[expect(clippy::needless_pass_by_value, reason = "frees the plan's copy of the data")]
     pub(super) fn share(plan: Box<dyn KernelPlan>, batch_dir: &Path, cluster: &mut Cluster) -> Option<Self> {
         let is_local = |host: &Host| matches!(host.reach, Reach::Local);
-        let data = cluster.hosts.iter().any(is_local).then(|| plan.precomputed_data())??;
+        if !cluster.hosts.iter().any(is_local) {
+            return None;
+        }
+        let data = plan.precomputed_data()?;
         let file = Self(std::path::absolute(batch_dir.join(FILE_NAME)).ok()?);
         fs::write(&file.0, data).ok()?;
         for host in cluster.hosts.iter_mut().filter(|host| is_local(host)) {

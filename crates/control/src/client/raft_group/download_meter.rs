@@ -47,7 +47,10 @@ impl DownloadMeter {
         let is_due = has_just_finished
             || self.unreported_record_bytes >= REPORT_INTERVAL_BYTES
             || matches!(message, FollowMessage::Status(_));
-        is_due.then(|| self.take_notification())
+        if !is_due {
+            return None;
+        }
+        Some(self.take_notification())
     }
 
     fn take_notification(&mut self) -> Notification {

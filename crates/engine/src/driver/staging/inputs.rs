@@ -129,7 +129,7 @@ impl StagingContext {
         };
         let mut view = InputView::for_task(task, files, &self.committed_outputs.lock());
         view.allows_absent_files = matches!(purpose, Purpose::Plan);
-        let shared = sources.has_shared_inputs.then(|| self.list_shared_inputs(task.job, is_local)).transpose()?;
+        let shared = if sources.has_shared_inputs { Some(self.list_shared_inputs(task.job, is_local)?) } else { None };
         let shared_listing = shared.as_ref().map(|(_, listing)| &**listing);
         let hidden_files = self.omitted_outputs.hidden_from(task);
         if let Some(listing) = shared_listing {
