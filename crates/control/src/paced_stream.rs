@@ -119,7 +119,9 @@ impl StreamPump {
                     _ => is_link_writable = false,
                 },
                 result = local_writer.write(&next_local_write), if !to_local.is_empty() => match result {
-                    Ok(length) if length == next_local_write.len() => drop(to_local.pop_front()),
+                    Ok(length) if length == next_local_write.len() => {
+                        to_local.pop_front();
+                    }
                     Ok(length) => to_local[0].advance(length),
                     Err(_) => to_local.clear(),
                 },
@@ -171,7 +173,9 @@ mod tests {
                 tokio::time::sleep(Duration::from_millis(2)).await;
                 tokio::select! {
                     biased;
-                    Ok(length @ 1..) = far_end.read(&mut ack_buffer) => drop(near_end.write_all(&ack_buffer[..length]).await),
+                    Ok(length @ 1..) = far_end.read(&mut ack_buffer) => {
+                        let _ = near_end.write_all(&ack_buffer[..length]).await;
+                    }
                     length = near_end.read(&mut buffer) => match length.unwrap() {
                         0 => return,
                         length => far_end.write_all(&buffer[..length]).await.unwrap(),

@@ -48,7 +48,10 @@ impl TargetBatchArgs {
         let store = BatchStore::locate(self.storage.batch_dir.as_deref())?;
         let mut tasks = [std::slice::from_ref(&self.batch), tasks].concat();
         let find_named = |name: &String| store.resolve(name).ok().filter(|batch| batch.has_id_or_name(name));
-        let named_batch = tasks.last().and_then(find_named).inspect(|_| drop(tasks.pop()));
+        let named_batch = tasks.last().and_then(find_named);
+        if named_batch.is_some() {
+            tasks.pop();
+        }
         let handle = frontend::batch_handle(named_batch.unwrap_or_else(|| {
             let batch = store.list().into_iter().find(StoredBatch::is_running).unwrap_or(latest.stored);
             frontend::announce_other_directory(&batch);

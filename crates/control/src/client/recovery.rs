@@ -53,10 +53,12 @@ impl BatchClient {
                 ReplicaPresence::Unknown(_) | ReplicaPresence::Empty => {}
             }
         }
-        Ok(match is_working {
-            true => ReplicaSurvey::Working,
-            false if unreachable.is_empty() => ReplicaSurvey::Recoverable(survivors),
-            false => ReplicaSurvey::Unreachable(unreachable),
+        Ok(if is_working {
+            ReplicaSurvey::Working
+        } else if unreachable.is_empty() {
+            ReplicaSurvey::Recoverable(survivors)
+        } else {
+            ReplicaSurvey::Unreachable(unreachable)
         })
     }
 

@@ -247,7 +247,11 @@ impl CommandSink {
         let mut result = self.spool.open(task)?.unwrap_or(StoredResult::InMemory(io::Cursor::default()));
         let task_files = self.tasks.files(task.index).unwrap_or_default();
         let commit_outcome = self.committer.commit_command_result(task, &mut result, &task_files);
-        let commit_outcome = commit_outcome.inspect_err(|_| drop(self.save_undelivered(task)))?;
+        if commit_outcome.is_err() {
+            // The error of the commit is the one to report.
+            let _ = self.save_undelivered(task);
+        }
+        let commit_outcome = commit_outcome?;
         if commit_outcome.is_fully_delivered() {
             let _ = fs::remove_file(self.undelivered_dir.join(task.to_string()));
         } else {

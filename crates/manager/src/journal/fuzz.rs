@@ -48,7 +48,10 @@ fn corrupt_file_yields_prefix_or_error() {
             match read_entries(&file) {
                 // Any corruption must yield either a prefix of the original entries or an error.
                 Ok(entries) => assert!(original_entries.starts_with(&entries), "{entries:?} were never written"),
-                Err(corruption) => drop(corruption.to_string()),
+                Err(corruption) => {
+                    // Formatting the error must not panic either.
+                    let _ = corruption.to_string();
+                }
             }
         });
     });

@@ -111,15 +111,17 @@ impl Manager {
         let Some(mut tasks) = self.fencing.release_hold(agent) else { return };
         tasks.retain(|task| self.jobs.is_pending(*task));
         for task in tasks {
-            match self.jobs.are_dependencies_satisfied(task) {
-                _ if self.services.is_retired(task.job) && !self.is_held(task) => self.finish_lost_replica(task),
-                _ if self.is_stopping() => self.cancel_pending_tasks([task], None),
-                // The task stays held if it may also be running on another lost agent.
-                true if !self.is_held(task) => self.enqueue_or_delay(task),
-                true => {}
+            if self.services.is_retired(task.job) && !self.is_held(task) {
+                self.finish_lost_replica(task);
+            } else if self.is_stopping() {
+                self.cancel_pending_tasks([task], None);
+            } else if !self.jobs.are_dependencies_satisfied(task) {
                 // A previous manager started the task, but one of its dependencies is now being retried or has become
                 // unsatisfiable.
-                false => self.reevaluate_task(task),
+                self.reevaluate_task(task);
+            } else if !self.is_held(task) {
+                // The task stays held if it may also be running on another lost agent.
+                self.enqueue_or_delay(task);
             }
         }
         self.queue.request_schedulability_check();

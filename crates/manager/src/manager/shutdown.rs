@@ -190,27 +190,29 @@ impl Manager {
         let leader_reason = self.shutdown.leader_finish_reason();
         // Commits need no worker, so let them finish before giving up for lack of workers.
         let may_give_up = !self.is_stopping() && self.jobs.commits().is_empty() && leader_reason.is_none();
-        let reason = match self.jobs.have_all_finished(self.is_stopping()) {
+        let reason = if self.jobs.have_all_finished(self.is_stopping()) {
             // Wait for the leader, which knows why tasks were cancelled and may still retry or add tasks.
-            true if self.config.is_follower && leader_reason.is_none() => return,
-            true => self.shutdown.finish_reason(&self.config, self.jobs.counts()),
+            if self.config.is_follower && leader_reason.is_none() {
+                return;
+            }
+            self.shutdown.finish_reason(&self.config, self.jobs.counts())
+        } else if leader_reason.is_some() && self.jobs.commits().is_empty() {
             // A follower finishes with the leader's reason as soon as its commits are done.
-            false if leader_reason.is_some() && self.jobs.commits().is_empty() => {
+            self.cancel_all_pending_tasks();
+            self.shutdown.finish_reason(&self.config, self.jobs.counts())
+        } else if may_give_up && self.has_too_few_workers() {
+            FinishReason::NoWorkers
+        } else if may_give_up && self.has_only_unplaceable_tasks() {
+            self.shutdown.unmet_requirements = self.describe_unmet_requirements();
+            if !self.workers.attempts().is_empty() {
+                // Shut down the running services before finishing.
+                self.shutdown.stop(StopReason::NoSuitableHost);
                 self.cancel_all_pending_tasks();
-                self.shutdown.finish_reason(&self.config, self.jobs.counts())
+                return self.shut_down_unneeded_services();
             }
-            false if may_give_up && self.has_too_few_workers() => FinishReason::NoWorkers,
-            false if may_give_up && self.has_only_unplaceable_tasks() => {
-                self.shutdown.unmet_requirements = self.describe_unmet_requirements();
-                if !self.workers.attempts().is_empty() {
-                    // Shut down the running services before finishing.
-                    self.shutdown.stop(StopReason::NoSuitableHost);
-                    self.cancel_all_pending_tasks();
-                    return self.shut_down_unneeded_services();
-                }
-                FinishReason::NoWorkers
-            }
-            false => return,
+            FinishReason::NoWorkers
+        } else {
+            return;
         };
         if reason == FinishReason::NoWorkers && leader_reason.is_none() {
             self.shutdown.stop(StopReason::Cancelled);

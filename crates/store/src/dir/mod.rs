@@ -99,7 +99,11 @@ impl BatchDir {
         let (id, path) = create_unique_dir(store_dir).map_err(|error| error_with_path(store_dir, &error))?;
         let result =
             lock_new_dir(&path).and_then(|lock| Self::new(system, id, &path, secret, open_journal(&path)?, lock));
-        result.inspect_err(|_| drop(fs::remove_dir_all(&path)))
+        if result.is_err() {
+            // The original error is the one to report.
+            let _ = fs::remove_dir_all(&path);
+        }
+        result
     }
 
     /// Creates a working directory for a manager whose journal is stored elsewhere. It is removed on drop.

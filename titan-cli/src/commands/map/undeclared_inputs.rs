@@ -53,14 +53,17 @@ pub(super) fn check(
     };
     let undeclared_error = |arg: &[u8], option: &str| {
         let arg = printable(&String::from_utf8_lossy(arg));
-        let message = match remote_host_names.is_empty() {
-            _ if job.sync.is_some() => format!("'{arg}' is a local file that --sync leaves out: add {option}"),
-            true => format!("'{arg}' is a local file, but tasks run in scratch directories: add {option} or --sync"),
-            false => format!(
-                "'{arg}' is a local file, but tasks run on {}: add {option} to upload the file, or --sync \
-                 to upload the current directory (on a shared file system, use --workdir DIR instead; to skip this check, use --no-stage-check)",
+        let message = if job.sync.is_some() {
+            format!("'{arg}' is a local file that --sync leaves out: add {option}")
+        } else if remote_host_names.is_empty() {
+            format!("'{arg}' is a local file, but tasks run in scratch directories: add {option} or --sync")
+        } else {
+            format!(
+                "'{arg}' is a local file, but tasks run on {}: add {option} to upload the file, or --sync to upload \
+                 the current directory (on a shared file system, use --workdir DIR instead; to skip this check, use \
+                 --no-stage-check)",
                 remote_host_names.join(", ")
-            ),
+            )
         };
         Err(CliError::new(exit::USAGE, message))
     };
