@@ -295,10 +295,8 @@ impl BackgroundProcess {
             if has_usable_host && !SavedPipe::is_incomplete(&path) {
                 return Ok(StartupOutcome::Started(batch));
             }
-            if has_usable_host
-                && started.elapsed() > INCOMPLETE_INPUT_NOTICE_DELAY
-                && !std::mem::replace(&mut reported_incomplete_input, true)
-            {
+            if has_usable_host && started.elapsed() > INCOMPLETE_INPUT_NOTICE_DELAY && !reported_incomplete_input {
+                reported_incomplete_input = true;
                 stdio::print_stderr(
                     "titan: the batch is running and will move to the background once Titan has read all values",
                 );

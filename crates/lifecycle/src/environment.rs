@@ -88,9 +88,17 @@ fn hash_values(variables: impl Iterator<Item = (OsString, OsString)>, salt: u64)
 
 /// Removes the repeated directories of a search path, which a nested login shell adds and which have no effect.
 fn normalize(name: &str, value: &OsStr) -> Vec<u8> {
+    if !name.ends_with("PATH") {
+        return value.as_bytes().to_vec();
+    }
     let mut seen = BTreeSet::new();
-    let parts = value.as_bytes().split(|byte| *byte == b':');
-    parts.filter(|part| !name.ends_with("PATH") || seen.insert(*part)).collect::<Vec<_>>().join(&b':')
+    let mut dirs = Vec::new();
+    for dir in value.as_bytes().split(|byte| *byte == b':') {
+        if seen.insert(dir) {
+            dirs.push(dir);
+        }
+    }
+    dirs.join(&b':')
 }
 
 #[cfg(test)]

@@ -178,8 +178,13 @@ fn name_columns(header: &[Vec<u8>], value_count: usize) -> Vec<(usize, String)> 
     let mut used_names = BTreeSet::from(TRAILING_COLUMNS.map(str::to_owned));
     used_names.extend(standard_column_names(value_count));
     // Reserve all free names first, so that a prefixed name cannot displace one of them.
-    let collisions: Vec<_> = columns.iter_mut().filter(|(_, name)| !used_names.insert(name.clone())).collect();
-    for (_, name) in collisions {
+    let mut collisions = Vec::new();
+    for (_, name) in &mut columns {
+        if !used_names.insert(name.clone()) {
+            collisions.push(name);
+        }
+    }
+    for name in collisions {
         while !used_names.insert(name.clone()) {
             name.insert_str(0, COLLISION_PREFIX);
         }

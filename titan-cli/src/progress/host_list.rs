@@ -18,12 +18,16 @@ impl<H> FoldedHosts<H> {
         let mut problem_lines = problem_count.min(listed_count);
         let mut other_lines = listed_count - problem_lines;
         let folded_problem_count = problem_count - problem_lines;
-        let (listed, folded) = hosts.into_iter().partition(|host| {
-            let free_lines = if has_problem(host) { &mut problem_lines } else { &mut other_lines };
-            let is_listed = *free_lines > 0;
-            *free_lines -= usize::from(is_listed);
-            is_listed
-        });
+        let (mut listed, mut folded) = (Vec::new(), Vec::new());
+        for host in hosts {
+            let free_lines = if has_problem(&host) { &mut problem_lines } else { &mut other_lines };
+            if *free_lines > 0 {
+                *free_lines -= 1;
+                listed.push(host);
+            } else {
+                folded.push(host);
+            }
+        }
         Self { listed, folded, folded_problem_count }
     }
 

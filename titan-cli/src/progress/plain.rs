@@ -48,8 +48,12 @@ mod tests {
     fn interval_doubles_up_to_five_minutes() {
         let started = Instant::now();
         let mut renderer = PlainRenderer::new(started);
-        let due_secs: Vec<u64> =
-            (0..1_500).filter(|secs| renderer.advance_if_due(started + Duration::from_secs(*secs))).collect();
+        let mut due_secs = Vec::new();
+        for secs in 0..1_500 {
+            if renderer.advance_if_due(started + Duration::from_secs(secs)) {
+                due_secs.push(secs);
+            }
+        }
         assert_eq!(due_secs, [10, 30, 70, 150, 310, 610, 910, 1_210]);
     }
 }

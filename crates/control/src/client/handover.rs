@@ -275,7 +275,8 @@ impl BatchClient {
     ) -> Result<(), Error> {
         for _ in 0..MAX_UPLOAD_RESUMPTIONS {
             match handover.upload(scope, report).await {
-                Err(UploadError::ConnectionLost(error)) if std::mem::take(&mut handover.has_upload_progressed) => {
+                Err(UploadError::ConnectionLost(error)) if handover.has_upload_progressed => {
+                    handover.has_upload_progressed = false;
                     report(&format!("{}; resuming", error.problem));
                 }
                 Err(UploadError::FileChanged(error)) => report(&format!("{}; resuming", error.problem)),
@@ -444,7 +445,13 @@ impl PreparedHandover {
             report(&format!("tasks will fail because of {count}, starting with '{first_missing}'"));
         }
         let entries = UploadEntry::list_inputs(&inputs)?;
-        Ok(entries.into_iter().filter(|entry| self.uploaded_entries.insert(entry.clone())).collect())
+        let mut new_entries = Vec::new();
+        for entry in entries {
+            if self.uploaded_entries.insert(entry.clone()) {
+                new_entries.push(entry);
+            }
+        }
+        Ok(new_entries)
     }
 }
 

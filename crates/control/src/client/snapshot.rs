@@ -240,9 +240,14 @@ impl JournalOverlap {
             JournalEntry::Manager { record: ManagerRecord::ResultAccepted(result), .. } => {
                 self.uncommitted_attempts.insert(result.attempt, self.cursor_position);
             }
-            _ => self
-                .committed_attempts
-                .extend(final_attempt(entry).filter(|attempt| self.uncommitted_attempts.remove(attempt).is_some())),
+            _ => {
+                if let Some(attempt) = final_attempt(entry) {
+                    let was_uncommitted = self.uncommitted_attempts.remove(&attempt).is_some();
+                    if was_uncommitted {
+                        self.committed_attempts.insert(attempt);
+                    }
+                }
+            }
         }
         if let Some(entries) = &mut self.entries_after_cursor {
             entries.push(entry.clone());

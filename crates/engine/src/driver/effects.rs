@@ -84,8 +84,8 @@ impl BatchDriver<'_> {
         let started_at = Instant::now();
         let mut next = Some(first);
         while let Some(staged) = next {
-            // `withdraw` returns true if the attempt was still pending.
-            if self.staging.withdraw(staged.attempt) {
+            let was_staging = self.staging.withdraw(staged.attempt);
+            if was_staging {
                 self.dispatch_staged(staged);
                 self.apply_ready_effects(self.core.clock.now());
             }
@@ -96,8 +96,15 @@ impl BatchDriver<'_> {
     fn dispatch_staged(&mut self, staged: StagedAttempt) {
         let StagedAttempt { worker, attempt, task, signature, prepared_start } = staged;
         match prepared_start {
-            Ok(_) if self.try_reuse_outputs(task, signature.as_ref()) => self.complete_without_running(worker, attempt),
-            Ok(prepared) => self.send_or_return(worker, attempt, prepared),
+            Ok(prepared) => {
+                let is_reused = self.try_reuse_outputs(task, signature.as_ref());
+                if is_reused {
+                    self.complete_without_running(worker, attempt);
+                } else {
+                    self.send_or_return(worker, attempt, prepared);
+                }
+            }
+
             Err(error) => self.inject_outcome(worker, attempt, AttemptOutcome::failed(error.to_string())),
         }
     }
@@ -194,11 +201,21 @@ impl BatchDriver<'_> {
             ToAgent::Start { attempt, task, attempt_count, payload: TaskPayload::Kernel } => {
                 self.start_attempt(worker, attempt, task, attempt_count);
             }
-            ToAgent::Recall { attempt } if self.staging.withdraw(attempt) => {
-                self.inject_message(worker, ToManager::Recalled { attempt });
+            ToAgent::Recall { attempt } => {
+                let was_staging = self.staging.withdraw(attempt);
+                if was_staging {
+                    self.inject_message(worker, ToManager::Recalled { attempt });
+                } else {
+                    self.queue_command(worker, WorkerCommand::Send(message));
+                }
             }
-            ToAgent::Cancel { attempt } | ToAgent::Retire { attempt } if self.staging.withdraw(attempt) => {
-                self.inject_outcome(worker, attempt, AttemptOutcome::Cancelled);
+            ToAgent::Cancel { attempt } | ToAgent::Retire { attempt } => {
+                let was_staging = self.staging.withdraw(attempt);
+                if was_staging {
+                    self.inject_outcome(worker, attempt, AttemptOutcome::Cancelled);
+                } else {
+                    self.queue_command(worker, WorkerCommand::Send(message));
+                }
             }
             ToAgent::Adopt { attempt, task, received_bytes: 0 } => {
                 self.core.sinks.on_attempt_started(attempt, task);
@@ -293,13 +310,16 @@ impl BatchDriver<'_> {
                 }
             }
             payload => match job_tasks.files(task.index).map(|_| job_tasks.signature(task.index)) {
-                Ok(signature) if self.try_reuse_outputs(task, signature.as_ref()) => {
-                    self.complete_without_running(worker, attempt);
+                Ok(signature) => {
+                    let is_reused = self.try_reuse_outputs(task, signature.as_ref());
+                    if is_reused {
+                        self.complete_without_running(worker, attempt);
+                    } else {
+                        let start = ToAgent::Start { attempt, task, attempt_count, payload };
+                        self.queue_command(worker, WorkerCommand::Send(start));
+                    }
                 }
-                Ok(_) => self.queue_command(
-                    worker,
-                    WorkerCommand::Send(ToAgent::Start { attempt, task, attempt_count, payload }),
-                ),
+
                 Err(error) => self.inject_outcome(worker, attempt, AttemptOutcome::failed(error.to_string())),
             },
         }

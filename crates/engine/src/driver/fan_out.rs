@@ -28,7 +28,11 @@ impl RowReads {
 
 impl BatchDriver<'_> {
     pub(super) fn start_reading_rows(&mut self, job: JobId) {
-        if !self.core.manager.needs_rows(job) || !self.inputs.row_reads.jobs.insert(job) {
+        if !self.core.manager.needs_rows(job) {
+            return;
+        }
+        let is_first_read = self.inputs.row_reads.jobs.insert(job);
+        if !is_first_read {
             return;
         }
         let read = self.staging.read_rows(Arc::clone(&self.job_tasks[job.0 as usize]));

@@ -159,7 +159,8 @@ impl BatchDriver<'_> {
             self.on_progress(progress);
         }
         let mut deferred_requests = Vec::new();
-        if self.core.flush() && !self.is_finished() && reply.send(Ok(())).is_ok() {
+        let can_pause = self.core.flush() && !self.is_finished();
+        if can_pause && reply.send(Ok(())).is_ok() {
             tracing::info!("paused for a handover");
             if self.wait_for_client_commit(&mut deferred_requests).await {
                 return true;

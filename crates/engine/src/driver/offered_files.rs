@@ -111,8 +111,11 @@ impl OfferedFiles {
         listing: Arc<InputListing>,
         shared_uploads: &SharedUploads,
     ) -> Vec<ToAgent> {
-        if matches!(set_id, FileSetId::Job(_)) && !self.sent_job_sets.insert(set_id) {
-            return Vec::new();
+        if let FileSetId::Job(_) = set_id {
+            let is_first_offer = self.sent_job_sets.insert(set_id);
+            if !is_first_offer {
+                return Vec::new();
+            }
         }
         self.blobs.reserve(listing.sources.len());
         for (blob, source) in &listing.sources {
@@ -148,7 +151,12 @@ impl OfferedFiles {
                 .collect(),
         };
         for (input, size_bytes) in inputs {
-            if self.counted_inputs.insert(input) && shared_uploads.record_offer(input) {
+            let is_new_to_host = self.counted_inputs.insert(input);
+            if !is_new_to_host {
+                continue;
+            }
+            let is_repeated = shared_uploads.record_offer(input);
+            if is_repeated {
                 self.repeated_bytes += size_bytes;
             }
         }

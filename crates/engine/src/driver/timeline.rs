@@ -168,11 +168,11 @@ impl TimelineTracker {
     fn mark_unavailable(&mut self, host: HostId, event: TimelineEvent) -> Vec<TimelineEvent> {
         // Past the limit, do not track the host. Otherwise `HostAvailable` would be recorded for an outage that was
         // never recorded.
-        if self.remaining_state_changes > 0 && self.unavailable_hosts.insert(host) {
-            self.record_state_change(event)
-        } else {
-            Vec::new()
+        if self.remaining_state_changes == 0 {
+            return Vec::new();
         }
+        let was_available = self.unavailable_hosts.insert(host);
+        if was_available { self.record_state_change(event) } else { Vec::new() }
     }
 
     fn mark_available(&mut self, host: HostId) -> Vec<TimelineEvent> {

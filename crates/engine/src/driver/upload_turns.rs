@@ -163,7 +163,8 @@ mod tests {
             let now = Timestamp::default() + elapsed;
             let mut active = Vec::new();
             for (worker, rate, total, delivered, speed) in &mut hosts {
-                if turns.request(now, *worker, std::mem::take(delivered), round_trip) && *rate > 0 {
+                let has_turn = turns.request(now, *worker, std::mem::take(delivered), round_trip);
+                if has_turn && *rate > 0 {
                     active.push((*rate, total, delivered, speed));
                 }
             }

@@ -79,8 +79,8 @@ impl DeliveryLoop {
 
     pub(super) async fn run(mut self, mut commands: mpsc::UnboundedReceiver<Vec<SinkCommand>>) {
         let result = self.deliver(&mut commands).await;
-        let is_output_complete =
-            self.printer.take().is_none_or(OutputPrinter::close) && self.partly_printed_task.is_none();
+        let has_printed_all = self.printer.take().is_none_or(OutputPrinter::close);
+        let is_output_complete = has_printed_all && self.partly_printed_task.is_none();
         self.shared.is_output_complete.store(is_output_complete, Ordering::Relaxed);
         let events = self.events.clone();
         // Drop the sinks before reporting the exit, because they must stop using the batch directory before its owner

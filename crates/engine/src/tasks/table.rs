@@ -83,7 +83,11 @@ impl ValueTable {
 
     /// Records that a task no longer waits for a worker: it was sent to one, or has finished without running.
     pub(crate) fn mark_dispatched(&self, index: u32) {
-        if self.max_waiting_tasks.is_some() && lock(&self.state).waiting_tasks.remove(&index) {
+        if self.max_waiting_tasks.is_none() {
+            return;
+        }
+        let was_waiting = lock(&self.state).waiting_tasks.remove(&index);
+        if was_waiting {
             self.capacity_available.notify_one();
         }
     }

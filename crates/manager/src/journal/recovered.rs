@@ -400,11 +400,15 @@ impl RecoveredState {
             self.schedule.inherited_failures.clear();
             self.schedule.reset_for_rerun();
         }
-        let reopen_task = |(task, recovered): (&TaskId, &mut RecoveredTask)| {
+        let mut reopened_tasks = Vec::new();
+        for (task, recovered) in &mut self.tasks {
             let is_retried = recovered.state == RecoveredTaskState::Unfinished && self.retried_tasks.contains(task);
-            (recovered.reopen_for_resume(should_retry_failed) || is_retried).then_some(*task)
-        };
-        self.tasks.iter_mut().filter_map(reopen_task).collect()
+            let is_reopened = recovered.reopen_for_resume(should_retry_failed);
+            if is_reopened || is_retried {
+                reopened_tasks.push(*task);
+            }
+        }
+        reopened_tasks
     }
 
     /// Marks a task as unfinished, so that it runs again.

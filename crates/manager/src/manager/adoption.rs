@@ -192,11 +192,14 @@ impl Manager {
             self.services.mark_being_replaced(task.job, attempt);
         }
         self.add_live_attempt(attempt);
-        if was_lost {
+        // The attempt may have been counted before it was lost or cancelled.
+        let was_counted = if was_lost {
             self.lost_attempts.remove(task);
-        }
-        if was_lost || self.recovery.take_counted(task) {
-            // The attempt was counted before it was lost or cancelled.
+            true
+        } else {
+            self.recovery.take_counted(task)
+        };
+        if was_counted {
             self.jobs[task].attempt_count -= 1;
             self.save_retry_state(task);
         }

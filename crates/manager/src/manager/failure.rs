@@ -58,8 +58,13 @@ impl Manager {
         if self.is_updating(task.job) {
             self.services.record_update_failure(task, attempt, reason);
         }
-        // A suspended replica stays PENDING, so it has no final error.
-        let final_error = final_error.filter(|reason| !self.try_suspend_replica(task, reason));
+        if let Some(reason) = &final_error {
+            let is_suspended = self.try_suspend_replica(task, reason);
+            if is_suspended {
+                // A suspended replica stays PENDING, so it has no final error.
+                final_error = None;
+            }
+        }
         // Only the output of the task's final attempt is stored.
         let accepted_attempt = (final_error.is_some() && has_result).then_some(attempt_info);
         self.effects.push(match accepted_attempt {
@@ -160,8 +165,11 @@ impl Manager {
         let AttemptInfo { task, host, .. } = attempt_info;
         // The queue groups jobs that can run on the same hosts into a class. A job must leave that class once it
         // excludes a host.
-        if cause == FailureCause::Setup && self.jobs.exclude_host(task.job, host, reason.to_owned()) {
-            self.queue.assign_unique_class(task.job);
+        if cause == FailureCause::Setup {
+            let is_newly_excluded = self.jobs.exclude_host(task.job, host, reason.to_owned());
+            if is_newly_excluded {
+                self.queue.assign_unique_class(task.job);
+            }
         }
         self.retries.record_host_failure(attempt_info, (cause != FailureCause::Setup).then_some(reason));
         let report = if cause == FailureCause::Setup {
@@ -227,14 +235,18 @@ impl Manager {
     /// avoid hosts that the other tasks can use.
     pub(super) fn enqueue_or_delay(&mut self, task: TaskId) {
         if let Some(error) = self.jobs.row_error(task) {
-            self.fail_task(task, error.to_string(), None);
-        } else if self.retries.try_delay(task) || self.queue.contains(task) {
-            // The task is now delayed, or was already queued while its previous attempt was still live.
-        } else if self.jobs.is_pending(task)
+            return self.fail_task(task, error.to_string(), None);
+        }
+        let is_delayed = self.retries.try_delay(task);
+        // The task may have been queued while its previous attempt was still live.
+        if is_delayed || self.queue.contains(task) {
+            return;
+        }
+        let is_like_new_task = self.jobs.is_pending(task)
             && !self.retries.contains(task)
             && !self.jobs.has_raised_memory(task)
-            && self.locality.get(task).is_none()
-        {
+            && self.locality.get(task).is_none();
+        if is_like_new_task {
             // A lost host may return thousands of tasks. Add them to their class, so that placement examines only the
             // first one.
             self.queue.add(task);

@@ -135,7 +135,10 @@ impl Manager {
         let mut requeued_count = 0;
         for attempt in self.workers[&worker].attempts.clone() {
             let assignment = *self.workers.attempt(attempt);
-            requeued_count += u32::from(assignment.phase.is_live() && self.requeue_if_unresponsive(assignment.task));
+            if assignment.phase.is_live() {
+                let is_requeued = self.requeue_if_unresponsive(assignment.task);
+                requeued_count += u32::from(is_requeued);
+            }
         }
         requeued_count
     }

@@ -131,7 +131,11 @@ impl Manager {
             }
             // Placement stops at a row that fits no worker.
             let has_skipped_rows = self.skip_oversized_rows();
-            if !has_skipped_rows && !self.fail_task_blocked_by_services() {
+            if has_skipped_rows {
+                continue;
+            }
+            let has_failed_task = self.fail_task_blocked_by_services();
+            if !has_failed_task {
                 break;
             }
         }

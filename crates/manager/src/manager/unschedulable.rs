@@ -20,7 +20,8 @@ impl Manager {
     ///
     /// The queue is checked only after a change that may have made a task unschedulable.
     pub(super) fn fail_unschedulable_tasks(&mut self) -> bool {
-        if !self.queue.take_schedulability_check_request() || self.is_stopping() {
+        let is_check_requested = self.queue.take_schedulability_check_request();
+        if !is_check_requested || self.is_stopping() {
             return false;
         }
         let (next_rows, mut unschedulable_tasks): (Vec<TaskId>, Vec<TaskId>) =

@@ -86,7 +86,8 @@ impl FreshTasks {
     }
 
     fn remove(&mut self, index: u32) {
-        if self.scattered.remove(&index) || !self.range.contains(&index) {
+        let was_scattered = self.scattered.remove(&index);
+        if was_scattered || !self.range.contains(&index) {
             return;
         }
         if index == self.range.start {

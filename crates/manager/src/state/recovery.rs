@@ -140,7 +140,8 @@ impl RecoveryTracker {
     /// Returns true if this was the last attempt of an unknown task that the host had to stop.
     pub(crate) fn record_unknown_attempt_stopped(&mut self, host: HostId, attempt: AttemptId) -> bool {
         let Some(attempts) = self.stopping_unknown_attempts.get_mut(&host) else { return false };
-        attempts.remove(&attempt) && attempts.is_empty()
+        let was_stopping = attempts.remove(&attempt);
+        was_stopping && attempts.is_empty()
     }
 
     /// Returns a service's replicas that have a journaled attempt from before the service's latest update.

@@ -49,7 +49,11 @@ impl ManagerRuns {
         // Titan 0.2.0 wrote a manager start entry for each download. That entry always follows a remote run or another
         // download.
         let follows_remote = self.start_entries.last().is_some_and(|entry| entry.is_remote || entry.is_download);
-        let may_be_download = !is_remote && follows_remote && !std::mem::take(&mut self.was_download_position_reset);
+        let mut may_be_download = false;
+        if !is_remote && follows_remote {
+            may_be_download = !self.was_download_position_reset;
+            self.was_download_position_reset = false;
+        }
         self.start_entries.push(ManagerStartEntry { started_at_ms, is_remote, may_be_download, is_download: false });
         // A local start ends any download, whereas a remote start is itself one of the downloaded entries.
         self.is_downloading &= is_remote;

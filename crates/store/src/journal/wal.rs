@@ -98,7 +98,8 @@ impl LocalLog {
 
     /// Writes all appended entries to the file. Returns the end offset, or `None` if the journal has failed.
     fn write_to_file(&self, writer: &mut LocalLogWriter) -> Option<u64> {
-        if std::mem::take(&mut writer.has_unflushed_entries) && self.encode_buffered(writer) {
+        let had_unflushed_entries = std::mem::take(&mut writer.has_unflushed_entries);
+        if had_unflushed_entries && self.encode_buffered(writer) {
             let result = writer.journal_file.flush();
             self.fail_on_error(writer, result);
         }

@@ -285,7 +285,8 @@ impl OutputPrinter {
         source.segments[0].range.start += written_bytes as u64;
         source.segments.pop_front_if(|segment| segment.range.is_empty());
         source.result_id.map_or(Ok(()), |id| self.cursors.advance(id, stream, written_bytes))?;
-        if source.segments.is_empty() && std::mem::take(&mut self.is_completing_partial_line) {
+        if source.segments.is_empty() && self.is_completing_partial_line {
+            self.is_completing_partial_line = false;
             fs_err::remove_file(&self.partial_line_path)?;
         }
         Ok(PrintStep::Progressed)

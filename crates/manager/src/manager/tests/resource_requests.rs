@@ -289,8 +289,13 @@ fn small_tasks_do_not_starve_service() {
     let service = JobSpec { dependencies: vec![after_job(JOB_0)], ..service_requesting(3) };
     let mut harness = ManagerHarness::new();
     harness.submit_all(vec![test_job(TaskCount(1)), service, test_job(TaskCount(99))]).join(WORKER_1, SlotCount(4));
-    let has_started =
-        (1..=8).any(|number| harness.complete(WORKER_1, attempt(number)).assigned_tasks().contains(&task_in(JOB_1, 0)));
+    let mut has_started = false;
+    for number in 1..=8 {
+        has_started = harness.complete(WORKER_1, attempt(number)).assigned_tasks().contains(&task_in(JOB_1, 0));
+        if has_started {
+            break;
+        }
+    }
     assert!(has_started, "the service waits only for the tasks that were running or queued");
 }
 

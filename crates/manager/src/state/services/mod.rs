@@ -237,7 +237,10 @@ impl ServiceTable {
         let Some(service) = self.services.get_mut(&task.job) else { return false };
         service.attempts_being_replaced.remove(&attempt);
         let was_ready = service.ready_replicas.get(&task.index).is_some_and(|replica| replica.attempt == attempt);
-        was_ready && service.ready_replicas.remove(&task.index).is_some()
+        if was_ready {
+            service.ready_replicas.remove(&task.index);
+        }
+        was_ready
     }
 
     /// Returns true if this attempt of a replica has been ready for so long that earlier failures no longer count.

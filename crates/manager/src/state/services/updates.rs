@@ -94,7 +94,8 @@ impl ServiceTable {
 
     /// Records that a replica was asked to stop so that it can be replaced. Returns false if this was already recorded.
     pub(crate) fn mark_being_replaced(&mut self, job: JobId, attempt: AttemptId) -> bool {
-        self.services.get_mut(&job).is_some_and(|service| service.attempts_being_replaced.insert(attempt))
+        let Some(service) = self.services.get_mut(&job) else { return false };
+        service.attempts_being_replaced.insert(attempt)
     }
 
     pub(crate) fn is_being_replaced(&self, job: JobId, attempt: AttemptId) -> bool {
