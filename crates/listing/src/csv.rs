@@ -49,8 +49,9 @@ fn is_formula(cell: &[u8]) -> bool {
 /// Returns `true` for text such as `-v`, `-O2 -g` or `--std=c++17`.
 fn is_option(cell: &[u8]) -> bool {
     let name = cell.split(|byte| b"= ".contains(byte)).next().unwrap_or_default();
-    let is_name = name.iter().all(|byte| byte.is_ascii_alphanumeric() || b"-_./:,".contains(byte))
-        && name.iter().find(|byte| **byte != b'-').is_none_or(u8::is_ascii_alphabetic);
+    let has_only_name_bytes = name.iter().all(|byte| byte.is_ascii_alphanumeric() || b"-_./:,".contains(byte));
+    let first_byte_after_dashes = name.iter().find(|byte| **byte != b'-');
+    let is_name = has_only_name_bytes && first_byte_after_dashes.is_none_or(u8::is_ascii_alphabetic);
     // Without these characters, a formula can call neither a function nor another program.
     is_name && !cell.iter().any(|byte| b"(|!".contains(byte))
 }

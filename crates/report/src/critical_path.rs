@@ -46,19 +46,23 @@ pub(super) fn find_critical_path<'a>(
         let dependencies = history.job(current.task.job).map_or(&[][..], |job| &job.dependencies);
         let is_dependency = |job: JobId| dependencies.iter().any(|dependency| dependency.job == job);
         let is_predecessor = |attempt: &&&AttemptRecord| {
-            attempt.start_ms < current.start_ms
-                && (attempt.task == current.task || attempt.host == current.host || is_dependency(attempt.task.job))
+            let may_have_delayed =
+                attempt.task == current.task || attempt.host == current.host || is_dependency(attempt.task.job);
+            attempt.start_ms < current.start_ms && may_have_delayed
         };
         let predecessor = candidates.iter().rev().take(MAX_CANDIDATES).find(is_predecessor).copied();
         let ready_at_ms = predecessor.map_or(first_event_ms, |predecessor| predecessor.end_ms);
         let idle_ms = current.start_ms.saturating_sub(ready_at_ms);
+        let can_extend = |step: &CriticalPathStep<'_>| {
+            let last = step.last_attempt;
+            let has_same_job_and_host = last.task.job == current.task.job && last.host == current.host;
+            let are_both_completed =
+                last.status == AttemptStatus::Completed && current.status == AttemptStatus::Completed;
+            has_same_job_and_host && are_both_completed && step.idle_ms < MERGE_GAP_MS
+        };
         // Steps are collected in reverse, so the last one follows `current`. Extend that step backward if possible.
         match steps.last_mut() {
-            Some(step)
-                if (step.last_attempt.task.job, step.last_attempt.host) == (current.task.job, current.host)
-                    && [step.last_attempt.status, current.status] == [AttemptStatus::Completed; 2]
-                    && step.idle_ms < MERGE_GAP_MS =>
-            {
+            Some(step) if can_extend(step) => {
                 step.task_count += 1;
                 step.idle_ms = idle_ms;
                 step.duration_ms = step.last_attempt.end_ms - current.start_ms;

@@ -188,8 +188,8 @@ impl TaskNaming {
 
     fn select_hosts(&self, selector: &str, name: Option<&str>, element: Option<&str>) -> Result<Vec<TaskId>, Error> {
         let is_selected = |(job, index): &(&JobNaming, u32)| {
-            name.is_none_or(|name| job.name == name || job.host.as_deref() == Some(name))
-                && element.is_none_or(|element| parse_element(element) == Some((index + 1, None)))
+            let matches_name = name.is_none_or(|name| job.name == name || job.host.as_deref() == Some(name));
+            matches_name && element.is_none_or(|element| parse_element(element) == Some((index + 1, None)))
         };
         let jobs = self.jobs.iter().zip(0..).filter(is_selected);
         let tasks: Vec<TaskId> = jobs.map(|(_, index)| TaskId { job: JobId(index), index: 0 }).collect();

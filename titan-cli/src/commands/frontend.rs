@@ -131,9 +131,10 @@ pub(super) fn latest_batch_if_task(storage: &StorageOptions, selector: &str) -> 
     }
     let latest = find_silently(storage, None).ok()?;
     // Any other word is more likely a mistyped batch.
-    let is_task = selector.contains(':')
-        || batch.is_err() && selector.bytes().all(|byte| byte.is_ascii_digit())
+    let is_task_number = batch.is_err() && selector.bytes().all(|byte| byte.is_ascii_digit());
+    let is_job_or_host =
         || latest.specification().is_ok_and(|stored| TaskNaming::is_job_or_host(&stored.batch, selector));
+    let is_task = selector.contains(':') || is_task_number || is_job_or_host();
     is_task.then_some(latest)
 }
 

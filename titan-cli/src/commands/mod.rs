@@ -168,7 +168,8 @@ impl Cli {
         }
         // A resumed batch is always managed locally, so warn if `--managers` requests anything else.
         if let (Some(_), Some(CliCommand::Resume(args))) = (&detach_options, &self.command)
-            && matches!(&args.detach.managers, Some(ManagerPlacement::Hosts(placement)) if *placement != ReplicaPlacement::Hosts(vec!["local".to_owned()]))
+            && let Some(ManagerPlacement::Hosts(placement)) = &args.detach.managers
+            && *placement != ReplicaPlacement::Hosts(vec!["local".to_owned()])
         {
             stdio::print_stderr(&format!(
                 "titan: ignoring --managers: a resumed batch runs locally; move it to its hosts with: {} {}",

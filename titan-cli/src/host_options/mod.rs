@@ -173,8 +173,8 @@ const SRUN_SHORT_OPTIONS: [&str; 6] = ["-A", "-G", "-c", "-p", "-t", "-w"];
 pub(crate) fn is_srun_options(text: &str) -> bool {
     let name = text.split('=').next().unwrap_or_default();
     let is_short_option = SRUN_SHORT_OPTIONS.iter().any(|option| text.starts_with(option));
+    let has_several_arguments = text.trim().contains(char::is_whitespace);
+    let resembles_srun_options = has_several_arguments || SRUN_LONG_OPTIONS.contains(&name) || is_short_option;
     // In `--slurm --gpus 1`, the value is a separate argument, so the option is Titan's own.
-    text.starts_with('-')
-        && text != "--gpus"
-        && (text.trim().contains(char::is_whitespace) || SRUN_LONG_OPTIONS.contains(&name) || is_short_option)
+    text.starts_with('-') && text != "--gpus" && resembles_srun_options
 }

@@ -70,11 +70,11 @@ fn complete_jobs(batch: &Batch, state: &RecoveredState) -> BTreeSet<JobId> {
             let task = TaskId { job: id, index };
             state.has_finished(task) && state.final_state(task) == Some(TaskLifecycle::Completed)
         };
+        let are_dependencies_complete =
+            job.dependencies.iter().all(|dependency| complete_jobs.contains(&dependency.job));
+        let are_rows_completed = |row_count: u32| (0..row_count * info.group_size.max(1)).all(is_completed);
         // A service can be restarted with other inputs, and its dependents then run again.
-        if job.service.is_none()
-            && job.dependencies.iter().all(|dependency| complete_jobs.contains(&dependency.job))
-            && row_count.is_some_and(|count| (0..count * info.group_size.max(1)).all(is_completed))
-        {
+        if job.service.is_none() && are_dependencies_complete && row_count.is_some_and(are_rows_completed) {
             complete_jobs.insert(id);
         }
     }

@@ -57,9 +57,8 @@ impl BatchDriver<'_> {
         let manager = &self.core.manager;
         let TaskCounts { total, completed, failed, cancelled, .. } = manager.counts();
         let added_count = (manager.controls().pending_values().count() + values.len()) as u64;
-        if total - completed - failed - cancelled + added_count > MAX_UNFINISHED_TASKS
-            || total + added_count > feed::MAX_TASKS.into()
-        {
+        let unfinished_count = total - completed - failed - cancelled;
+        if unfinished_count + added_count > MAX_UNFINISHED_TASKS || total + added_count > feed::MAX_TASKS.into() {
             let rejection = Refusal::new(format!("more than {MAX_UNFINISHED_TASKS} tasks would be waiting"));
             return Err(rejection.with_hint("add them when more tasks have finished, or start another batch"));
         }

@@ -228,9 +228,9 @@ fn request_hosts(members: &[&PoolMember], waiting_task_count: u64, missing_worke
         let requested_members: Vec<_> =
             members.iter().filter(|member| member.is_needed() && member.worker.is_none()).collect();
         let requested_slots: u64 = requested_members.iter().map(|member| u64::from(member.slots)).sum();
-        if requested_members.len() >= MAX_PENDING_REQUESTS
-            || (waiting_task_count <= requested_slots && missing_worker_count <= requested_members.len() as u64)
-        {
+        let has_requested_enough =
+            waiting_task_count <= requested_slots && missing_worker_count <= requested_members.len() as u64;
+        if has_requested_enough || requested_members.len() >= MAX_PENDING_REQUESTS {
             return;
         }
         let Some(next_member) =

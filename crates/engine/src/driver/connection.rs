@@ -163,9 +163,9 @@ impl AgentConnection {
                 write_offset = 0;
                 ack_position = self.result_writer.journal_position();
                 let session = &self.worker_session.session;
-                if write_buffer.is_empty()
-                    && (session.has_sent_goodbye() || (has_requested_exit && session.is_control_flushed()))
-                {
+                let has_nothing_more_to_send =
+                    session.has_sent_goodbye() || (has_requested_exit && session.is_control_flushed());
+                if write_buffer.is_empty() && has_nothing_more_to_send {
                     return Ok(DisconnectReason::Shutdown);
                 }
             }

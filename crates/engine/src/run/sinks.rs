@@ -85,9 +85,10 @@ impl PreparedBatch<'_> {
         let recovered = &self.recovered;
         let output_mode = &self.batch.output.mode;
         let is_final_attempt = |task, attempt| {
-            recovered.superseded_failures.get(&task).is_some_and(|outcome| outcome.attempt == attempt)
-                || (recovered.has_finished(task)
-                    && recovered.result_attempts().find(|entry| entry.0 == task).map(|entry| entry.1) == attempt)
+            let is_superseded_failure =
+                recovered.superseded_failures.get(&task).is_some_and(|outcome| outcome.attempt == attempt);
+            let result_attempt = || recovered.result_attempts().find(|entry| entry.0 == task).map(|entry| entry.1);
+            is_superseded_failure || (recovered.has_finished(task) && result_attempt() == attempt)
         };
         let is_unreported = |(task, attempt)| {
             !recovered.is_reported(task) && (output_mode.is_live() || is_final_attempt(task, attempt))

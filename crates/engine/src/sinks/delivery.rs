@@ -227,11 +227,10 @@ impl DeliveryLoop {
     }
 
     fn is_report_pending(&self, task: TaskId) -> bool {
-        self.current_task.as_ref().is_some_and(|record| record.outcome.task == task)
-            || self
-                .queue
-                .iter()
-                .any(|action| matches!(action, QueuedAction::Report(unreported) if unreported.outcome.task == task))
+        let is_current_task = self.current_task.as_ref().is_some_and(|record| record.outcome.task == task);
+        let reports_task =
+            |action: &QueuedAction| matches!(action, QueuedAction::Report(record) if record.outcome.task == task);
+        is_current_task || self.queue.iter().any(reports_task)
     }
 
     fn reopen(&mut self, task: TaskId) {

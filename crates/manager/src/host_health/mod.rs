@@ -200,9 +200,9 @@ impl HostHealth {
             && cluster.hosts.up_or_starting_count() > 1
             && !self.quarantine_duration.is_zero()
             && matches!(cluster.jobs[job].spec.work, JobPayload::Command(_));
-        !may_be_avoided
-            || (failures >= FAILURE_THRESHOLD && usage == HostUsage::Usable)
-            || failures + u64::from(worker.queue_len) < FAILURE_THRESHOLD
+        let is_usable_despite_failures = failures >= FAILURE_THRESHOLD && usage == HostUsage::Usable;
+        let possible_failures = failures + u64::from(worker.queue_len);
+        !may_be_avoided || is_usable_despite_failures || possible_failures < FAILURE_THRESHOLD
     }
 
     /// Returns the avoidance of the best host that can run a task, apart from `ignored_host`.
@@ -240,7 +240,7 @@ impl HostHealth {
         let is_undecided =
             || self.evidence.get(task.job, host).is_some_and(|evidence| evidence.usage == HostUsage::Undecided);
         let has_failed_there = cluster.retries.failed_host(task).is_some_and(|(failed_host, _)| failed_host == host);
-        (has_failed_there && cluster.hosts.expects_new_host(cluster.now))
-            || (self.evidence.jobs_to_evaluate().contains(&task.job) && is_undecided())
+        let awaits_new_host = has_failed_there && cluster.hosts.expects_new_host(cluster.now);
+        awaits_new_host || (self.evidence.jobs_to_evaluate().contains(&task.job) && is_undecided())
     }
 }

@@ -270,6 +270,10 @@ impl JournalEntry {
                     ..
                 }
         );
+        let has_omitted_file = match self {
+            Self::FilesCommitted { files, .. } => files.iter().any(|file| file.content == CommittedContent::Omitted),
+            _ => false,
+        };
         let requires_format_6 = matches!(
             self,
             Self::Manager { record: ManagerRecord::MemoryRaised { .. }, .. }
@@ -282,7 +286,7 @@ impl JournalEntry {
                     ..
                 })
                 | Self::Timeline { event: TimelineEvent::RowsWarning { .. }, .. }
-        ) || matches!(self, Self::FilesCommitted { files, .. } if files.iter().any(|file| file.content == CommittedContent::Omitted));
+        ) || has_omitted_file;
         (format >= 4 || !requires_format_4)
             && (format >= 5 || !requires_format_5)
             && (format >= 6 || !requires_format_6)

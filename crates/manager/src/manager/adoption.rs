@@ -220,10 +220,11 @@ impl Manager {
         let state = self.jobs.state(task);
         let TaskState::Live(live_attempts) = state else { return state == TaskState::Pending };
         let existing_attempt = self.workers.attempt(live_attempts.first);
+        let is_healthy_replica = self.services.contains(task.job) && self.is_healthy_attempt(live_attempts.first);
         let is_redundant = live_attempts.second.is_some()
             || existing_attempt.worker == worker
             || self.is_stopping()
-            || (self.services.contains(task.job) && self.is_healthy_attempt(live_attempts.first));
+            || is_healthy_replica;
         // Even a task that forbids overlap can have two attempts to adopt: the journal may have lost the outcome of the
         // first, although a second attempt followed it.
         !is_redundant && (self.jobs.allows_overlap(task) || existing_attempt.has_exited)

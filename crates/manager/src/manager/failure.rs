@@ -50,7 +50,7 @@ impl Manager {
             cause == FailureCause::Setup && self.jobs[task.job].excluded_hosts.contains_key(&host);
         self.jobs.remove_attempt(task, attempt);
         self.host_health.record_failure(attempt_info, reason, is_task_fault, self.now);
-        let (report, final_error) = if is_task_fault {
+        let (report, mut final_error) = if is_task_fault {
             self.record_task_failure(attempt_info, reason)
         } else {
             self.exclude_host(attempt_info, cause, reason)
@@ -150,7 +150,8 @@ impl Manager {
     /// Returns true if another host can run the task, or is still starting and may be able to.
     fn has_alternative_host(&self, task: TaskId, host: HostId) -> bool {
         let is_alternative = |other: HostId| other != host && !self.controls.drained_hosts.contains(&other);
-        self.hosts.starting().any(|other| is_alternative(other) && !self.cluster().is_excluded(task, other))
+        let may_run_once_started = |other: HostId| is_alternative(other) && !self.cluster().is_excluded(task, other);
+        self.hosts.starting().any(may_run_once_started)
             || self.workers.values().any(|worker| is_alternative(worker.host) && self.cluster().can_run(task, worker))
     }
 

@@ -91,12 +91,7 @@ impl Manager {
     fn queue_or_finish_tasks(&mut self, job: JobId, indexes: Range<u32>, may_be_finished_or_held: bool) {
         match self.jobs[job].gate {
             DependencyGate::Waiting => {}
-            DependencyGate::Open
-                if may_be_finished_or_held
-                    || self.jobs[job].spec.awaits_rows
-                    || self.jobs.has_row_errors(job, indexes.clone())
-                    || self.jobs[job].per_task_dependencies().next().is_some() =>
-            {
+            DependencyGate::Open if may_be_finished_or_held || self.may_tasks_wait_or_fail(job, indexes.clone()) => {
                 for index in indexes {
                     self.reevaluate_task(TaskId { job, index });
                 }
@@ -125,13 +120,23 @@ impl Manager {
         }
     }
 
+    /// Returns true if some of these tasks may have to wait, or may fail, although the gate of their job is open.
+    fn may_tasks_wait_or_fail(&self, job: JobId, indexes: Range<u32>) -> bool {
+        self.jobs[job].spec.awaits_rows
+            || self.jobs.has_row_errors(job, indexes)
+            || self.jobs[job].per_task_dependencies().next().is_some()
+    }
+
     /// Reevaluates a job's dependency gate after an upstream job has changed.
     pub(super) fn reevaluate_gate(&mut self, DependentJob { job, allows_failure, .. }: DependentJob, upstream: JobId) {
         let gate = self.jobs[job].gate;
         // An open gate can change only if the upstream job is a service, which may fail while it is in use.
-        if self.is_stopping()
-            || (gate != DependencyGate::Waiting && !(gate == DependencyGate::Open && self.services.contains(upstream)))
-        {
+        let may_change = match gate {
+            DependencyGate::Waiting => true,
+            DependencyGate::Open => self.services.contains(upstream),
+            DependencyGate::Failed(_) => false,
+        };
+        if self.is_stopping() || !may_change {
             return;
         }
         match self.jobs.failure_cause(upstream) {

@@ -19,17 +19,20 @@ use crate::worker::{AssignedAttempt, AttemptPhase, StartMode};
 impl Manager {
     /// Starts speculative attempts in free slots, beginning with the slowest straggler.
     pub(super) fn speculate_on_stragglers(&mut self) {
-        if !self.queue.is_empty()
-            || self.fencing.has_holds()
-            || self.is_stopping()
+        let has_start_limits = self.config.has_load_limits() || !self.config.start_delay.is_zero();
+        if !self.config.speculates || has_start_limits {
+            return;
+        }
+        let has_waiting_tasks = !self.queue.is_empty() || self.fencing.has_holds();
+        if has_waiting_tasks {
+            return;
+        }
+        let is_placement_suspended = self.is_stopping()
             || !self.admission.is_open()
             || self.recovery.is_adopting()
             || self.is_in_outage()
-            || self.controls.is_paused
-            || !self.config.speculates
-            || self.config.has_load_limits()
-            || !self.config.start_delay.is_zero()
-        {
+            || self.controls.is_paused;
+        if is_placement_suspended {
             return;
         }
         let mut stragglers = self.stragglers();

@@ -113,9 +113,12 @@ impl Manager {
     }
 
     fn should_let_later_rows_pass(&self, task: TaskId) -> bool {
-        !self.workers.values().any(|worker| self.cluster().can_run(task, worker))
-            && self.workers.values().any(|worker| self.cluster().can_run_job(task.job, worker))
-            && self.queue.heads().filter(|other| other.job == task.job).count() <= MAX_PASSED_ROWS
+        let fits_a_worker = self.workers.values().any(|worker| self.cluster().can_run(task, worker));
+        if fits_a_worker {
+            return false;
+        }
+        let job_fits_a_worker = self.workers.values().any(|worker| self.cluster().can_run_job(task.job, worker));
+        job_fits_a_worker && self.queue.heads().filter(|other| other.job == task.job).count() <= MAX_PASSED_ROWS
     }
 
     /// Returns true if no connected worker can run a task, and no starting host might be able to.
@@ -126,17 +129,23 @@ impl Manager {
     pub(super) fn is_unschedulable(&self, task: TaskId) -> bool {
         let request = &self.jobs.request(task);
         let has_exclusions = !self.exclusions(task).is_empty();
-        self.usable_hosts().any(|host| !self.jobs.fails_all_setups(host))
-            && (!self.workers.is_empty() || self.hosts.starting().any(|host| self.hosts.is_too_small(host, request)))
-            && !self.workers.values().any(|worker| self.cluster().can_run(task, worker))
-            && (has_exclusions || !self.workers.values().any(|worker| worker.capacity.satisfies(request)))
-            && self
-                .hosts
-                .starting()
-                .all(|host| self.cluster().is_excluded(task, host) || self.hosts.is_too_small(host, request))
-            && (has_exclusions
-                || self.config.host_bound_jobs.contains(&task.job)
-                || self.unreachable_host_for(request).is_none())
+        let is_too_small = |host: HostId| self.hosts.is_too_small(host, request);
+        let has_usable_host = self.usable_hosts().any(|host| !self.jobs.fails_all_setups(host));
+        let knows_a_capacity = !self.workers.is_empty() || self.hosts.starting().any(is_too_small);
+        if !has_usable_host || !knows_a_capacity {
+            return false;
+        }
+        if self.workers.values().any(|worker| self.cluster().can_run(task, worker)) {
+            return false;
+        }
+        let lacks_only_slot_memory =
+            !has_exclusions && self.workers.values().any(|worker| worker.capacity.satisfies(request));
+        let may_fit_starting_host =
+            self.hosts.starting().any(|host| !self.cluster().is_excluded(task, host) && !is_too_small(host));
+        let may_fit_unreachable_host = !has_exclusions
+            && !self.config.host_bound_jobs.contains(&task.job)
+            && self.unreachable_host_for(request).is_some();
+        !lacks_only_slot_memory && !may_fit_starting_host && !may_fit_unreachable_host
     }
 
     /// Returns what the remaining tasks need, if the batch has stopped because no reachable host has it.

@@ -96,10 +96,12 @@ impl<E: Eligibility> Planner<'_, E> {
         let is_reservable = |id: WorkerId, worker: &Worker| {
             let others = table.on(id).iter().filter(|other| !has_lower_priority(other));
             let lacks_resources = || !worker.has_free_resources(&worker.usage, &request);
+            let may_need_reservation =
+                || !request.is_slotless || (lacks_resources() && self.is_waiting_replica(task, id));
             !table.contains(id, entry)
                 && is_suitable(worker)
                 && self.fits_when_idle(worker, &request, others)
-                && (!request.is_slotless || (lacks_resources() && self.is_waiting_replica(task, id)))
+                && may_need_reservation()
         };
         if !is_reservable(contested_worker, &self.view.workers[&contested_worker]) {
             return None;

@@ -62,9 +62,7 @@ pub(super) fn find_misread_braces(
         let column = name.trim_end_matches(['.', '/']);
         let is_in_first_row = first_line.split([',', ';', '\t']).any(|cell| cell.trim_matches([' ', '"', '\r']).eq_ignore_ascii_case(column));
         let is_identifier = column.chars().all(|c| c.is_alphanumeric() || c == '_');
-        let is_column = column.starts_with(char::is_alphabetic)
-            && !before.ends_with(['$', '%', '@', '\\'])
-            && (is_in_first_row || is_identifier && lacks_placeholder);
+        let belongs_to_other_syntax = before.ends_with(['$', '%', '@', '\\']); let resembles_column = is_in_first_row || (is_identifier && lacks_placeholder); let is_column = column.starts_with(char::is_alphabetic) && !belongs_to_other_syntax && resembles_column; 
         (may_lack_header && is_column).then(|| {
             format!(
                 "{{{}}} is not replaced; if the first row has the column names, add --header : (or use {{}} for the value)",

@@ -36,8 +36,9 @@ pub(super) fn find_warning(args: &MapArgs, command: &[OsString], sources: &[List
         // A script that reads the file itself has moved the offset.
         kind if kind.is_file() => metadata.len() > 0 && stdin.stream_position().is_ok_and(|offset| offset == 0),
         kind if kind.is_fifo() => {
-            ((args.process.each_host && reads_script(command)) || !may_be_inherited(&metadata))
-                && has_pending_bytes(&stdin)
+            let runs_script_on_each_host = args.process.each_host && reads_script(command);
+            let is_meant_for_tasks = runs_script_on_each_host || !may_be_inherited(&metadata);
+            is_meant_for_tasks && has_pending_bytes(&stdin)
         }
         _ => false,
     };

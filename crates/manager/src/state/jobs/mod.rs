@@ -405,7 +405,8 @@ impl JobTable {
     /// Returns true if all tasks are in a final state, and either all jobs are closed or the batch is stopping.
     pub(crate) fn have_all_finished(&self, is_stopping: bool) -> bool {
         let TaskCounts { total, completed, failed, cancelled, .. } = self.counts;
-        !self.is_empty() && (is_stopping || self.open_job_count == 0) && completed + failed + cancelled == total
+        let may_get_more_tasks = !is_stopping && self.open_job_count > 0;
+        !self.is_empty() && !may_get_more_tasks && completed + failed + cancelled == total
     }
 
     pub(crate) fn commits(&self) -> &BTreeMap<TaskId, AcceptedResult> {
