@@ -6,7 +6,7 @@ use titan_config::units::{human_duration, human_size};
 use titan_manager::{ControlCommand, Explanation, HostId, ManagerReport};
 use titan_store::hints::{batch_command, format_explanation};
 
-use super::{DedupKey, MAX_DISPLAYED_ATTEMPT_LIMIT, MAX_REASON_CHARS, MAX_REPORTED_FAILURES, ProgressDisplay};
+use super::{MAX_DISPLAYED_ATTEMPT_LIMIT, MAX_REASON_CHARS, MAX_REPORTED_FAILURES, ProgressDisplay};
 use crate::background;
 
 /// Describes a control command that the user has issued, such as a pause or a drain.
@@ -33,26 +33,22 @@ impl ProgressDisplay {
         self.format_host_report(report).or_else(|| self.format_task_report(report))
     }
 
-    fn format_host_report(&mut self, report: &ManagerReport) -> Option<String> {
+    fn format_host_report(&self, report: &ManagerReport) -> Option<String> {
         let host_name = |host: &HostId| printable(self.monitor.tally.host_name(*host));
         let batch_dir = &self.monitor.batch_dir;
         match report {
             ManagerReport::Control(control) => {
                 Some(describe_control(control, |host| self.monitor.tally.host_name(host).to_owned()))
             }
-            ManagerReport::SlotsReduced { host, usable_slots, slots, reason }
-                if self.reported_events.insert(DedupKey::SlotsReduced(*host)) =>
-            {
-                Some(format!(
-                    "{}: can run only {usable_slots} of {slots} tasks at a time: {}",
-                    host_name(host),
-                    printable(reason)
-                ))
-            }
+            ManagerReport::SlotsReduced { host, usable_slots, slots, reason } => Some(format!(
+                "{}: can run only {usable_slots} of {slots} tasks at a time: {}",
+                host_name(host),
+                printable(reason)
+            )),
             ManagerReport::TasksHeld { host, task_count, max_delay } => {
                 let text = format!(
                     "{}: {} may still be running and must not run twice; waiting up to {} more (until 10 s after the \
-         lease expires)",
+                     lease expires)",
                     host_name(host),
                     pluralize(u64::from(*task_count), "task"),
                     human_duration(*max_delay)
@@ -113,6 +109,9 @@ impl ProgressDisplay {
             ManagerReport::AttemptFailed { task, host, reason, attempt_number, max_attempts, retry_after, .. } => {
                 self.failure_count += 1;
                 self.last_failed_task = Some(*task);
+                if self.failure_count > MAX_REPORTED_FAILURES {
+                    return None;
+                }
                 let id = self.monitor.task_names.id(*task);
                 let host = host_name(host);
                 let command_suffix = self.command_suffix(*task);
@@ -127,43 +126,35 @@ impl ProgressDisplay {
                 } else {
                     format!(" of {max_attempts}")
                 };
-                (self.failure_count <= MAX_REPORTED_FAILURES).then(|| {
-                    format!(
-                        "task {id} on {host}: {} (attempt {attempt_number}{limit_suffix}{retry_suffix}){command_suffix}",
-                        truncate_chars(&printable(reason), MAX_REASON_CHARS)
-                    )
-                })
+                let reason = truncate_chars(&printable(reason), MAX_REASON_CHARS);
+                let attempt = format!("attempt {attempt_number}{limit_suffix}{retry_suffix}");
+                Some(format!("task {id} on {host}: {reason} ({attempt}){command_suffix}"))
             }
             ManagerReport::MemoryRaised { task, host, reason, memory_bytes } => {
-                let should_report = self.reported_events.insert(DedupKey::MemoryRaised(task.job)) || self.verbosity > 0;
                 let id = self.monitor.task_names.id(*task);
                 let reason = truncate_chars(&printable(reason), MAX_REASON_CHARS);
                 let size = human_size(*memory_bytes);
-                should_report
-                    .then(|| format!("task {id} on {}: {reason}; running it again with {size}", host_name(host)))
+                Some(format!("task {id} on {}: {reason}; running it again with {size}", host_name(host)))
             }
             ManagerReport::ReplicaReady { task, host, endpoint, .. } => {
                 let id = self.monitor.task_names.id(*task);
                 let host = host_name(host);
                 Some(format!("{} is ready on {host}: {endpoint}", printable(&id)))
             }
+            // With a single host, the task fails, and that failure is reported instead.
+            ManagerReport::HostExcluded { .. } | ManagerReport::SetupFailed { .. }
+                if self.monitor.tally.hosts.len() <= 1 =>
+            {
+                None
+            }
             ManagerReport::HostExcluded { task, host, reason } => {
-                // With a single host, the task fails, and that failure is reported instead.
-                let should_report =
-                    self.reported_events.insert(DedupKey::HostExcluded(*host)) && self.monitor.tally.hosts.len() > 1;
                 let id = self.monitor.task_names.id(*task);
-                should_report.then(|| {
-                    format!("task {id} cannot run on {}: {}; trying another host", host_name(host), printable(reason))
-                })
+                Some(format!("task {id} cannot run on {}: {}; trying another host", host_name(host), printable(reason)))
             }
             ManagerReport::SetupFailed { task, host, reason } => {
-                let should_report = self.reported_events.insert(DedupKey::SetupFailed(task.job, *host))
-                    && self.monitor.tally.hosts.len() > 1;
                 let host = host_name(host);
                 let id = self.monitor.task_names.id(*task);
-                should_report.then(|| {
-                    format!("{host}: cannot run task {id} or other tasks of the same job: {}", printable(reason))
-                })
+                Some(format!("{host}: cannot run task {id} or other tasks of the same job: {}", printable(reason)))
             }
             ManagerReport::Requeued { task, host, is_preempted } if *is_preempted || self.verbosity > 0 => {
                 let cause = if *is_preempted {

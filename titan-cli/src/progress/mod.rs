@@ -88,6 +88,8 @@ pub(crate) struct ProgressDisplay {
     /// The task with the most recent failed attempt.
     last_failed_task: Option<TaskId>,
     reported_events: BTreeSet<DedupKey>,
+    /// The hosts whose lost connection was reported, so that their reconnection is reported too.
+    disconnected_hosts: BTreeSet<HostId>,
     /// Maps the name of each host that is allocated on demand to the name of its pool (its group of Slurm nodes or
     /// Kubernetes pods).
     pool_by_host: BTreeMap<String, String>,
@@ -102,7 +104,7 @@ pub(crate) struct ProgressDisplay {
     capacity_events: Option<CapacityEvents>,
 }
 
-/// Identifies an event that has been reported, usually so that a repeat of the event is not reported again.
+/// Identifies an event that has been reported, so that a repeat of the event is not reported again.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 enum DedupKey {
     /// A host lacks a requirement of a task.
@@ -118,8 +120,6 @@ enum DedupKey {
     LaunchFailed(HostId),
     /// A warning with this text. Repeats for other hosts are shown only with `--verbose`.
     HostWarning(String),
-    /// The connection to a host was lost. Recorded so that the reconnection is reported too, which resets this key.
-    Disconnected(HostId),
     /// A host in a pool is down. Holds the pool's name and the reason, because the pool's other hosts usually fail the
     /// same way.
     PoolDown(String, String),
@@ -171,6 +171,7 @@ impl ProgressDisplay {
             failure_count: 0,
             last_failed_task: None,
             reported_events: BTreeSet::new(),
+            disconnected_hosts: BTreeSet::new(),
             pool_by_host: batch
                 .cluster
                 .hosts
@@ -224,17 +225,42 @@ impl ProgressDisplay {
         self.renderer.finish();
     }
 
+    /// Returns the key that a notification shares with its repeats, or `None` if repeats are shown too.
+    fn dedup_key(&self, notification: &Notification) -> Option<DedupKey> {
+        let is_verbose = self.verbosity > 0;
+        let key = match notification {
+            Notification::HostDown { host, error } => {
+                let pool = self.pool_by_host.get(self.monitor.tally.host_name(*host))?;
+                DedupKey::PoolDown(pool.clone(), error.reason.clone())
+            }
+            Notification::HostWarning { text, .. } if !is_verbose => DedupKey::HostWarning(text.clone()),
+            Notification::LaunchFailed { host, .. } if !is_verbose => DedupKey::LaunchFailed(*host),
+            Notification::HostAdded { host, .. } => DedupKey::HostAdded(*host),
+            Notification::StrayProcesses { .. } => DedupKey::StrayProcesses,
+            Notification::ManagersUnreachable { .. } => DedupKey::ManagersUnreachable,
+            Notification::Blocked { reason } => {
+                let summary = reason.chars().take_while(|c| *c != ':');
+                DedupKey::Blocked(summary.filter(|c| !c.is_ascii_digit()).collect())
+            }
+            Notification::Manager(report) => match report {
+                ManagerReport::SlotsReduced { host, .. } => DedupKey::SlotsReduced(*host),
+                ManagerReport::MemoryRaised { task, .. } if !is_verbose => DedupKey::MemoryRaised(task.job),
+                ManagerReport::HostExcluded { host, .. } => DedupKey::HostExcluded(*host),
+                ManagerReport::SetupFailed { task, host, .. } => DedupKey::SetupFailed(task.job, *host),
+                _ => return None,
+            },
+            _ => return None,
+        };
+        Some(key)
+    }
+
     /// Formats a notification as a message. Returns `None` if it should not be shown.
     fn format_notification(&mut self, notification: &Notification) -> Option<String> {
         let host_name = |host: &HostId| printable(self.monitor.tally.host_name(*host));
         let hint_suffix = |hint: &Option<String>| hint.as_ref().map(|hint| format!(" ({hint})")).unwrap_or_default();
         match notification {
             Notification::HostDown { host, error } => {
-                let is_new_for_pool =
-                    |pool: &String| self.reported_events.insert(DedupKey::PoolDown(pool.clone(), error.reason.clone()));
-                let should_report =
-                    self.pool_by_host.get(self.monitor.tally.host_name(*host)).is_none_or(is_new_for_pool);
-                should_report.then(|| format!("{}: {}{}", host_name(host), error.reason, hint_suffix(&error.hint)))
+                Some(format!("{}: {}{}", host_name(host), error.reason, hint_suffix(&error.hint)))
             }
             Notification::SessionLost { host, reason } => {
                 let is_in_pool = self.pool_by_host.contains_key(self.monitor.tally.host_name(*host));
@@ -242,7 +268,7 @@ impl ProgressDisplay {
                 Some(format!("{}: worker lost: {}; {next_step}", host_name(host), printable(reason)))
             }
             Notification::Disconnected { host, reason } => {
-                self.reported_events.insert(DedupKey::Disconnected(*host));
+                self.disconnected_hosts.insert(*host);
                 Some(format!("{}: {}; reconnecting while its tasks keep running", host_name(host), printable(reason)))
             }
             Notification::AllocationQueued { host, reason } => {
@@ -251,19 +277,12 @@ impl ProgressDisplay {
             Notification::HostUnneeded { host } if self.verbosity > 0 => {
                 Some(format!("{}: not needed by any task at the moment", host_name(host)))
             }
-            Notification::Reconnected { host }
-                if self.verbosity > 0 || self.reported_events.remove(&DedupKey::Disconnected(*host)) =>
-            {
-                Some(format!("{}: reconnected", host_name(host)))
+            Notification::Reconnected { host } => {
+                let was_disconnected = self.disconnected_hosts.remove(host);
+                (was_disconnected || self.verbosity > 0).then(|| format!("{}: reconnected", host_name(host)))
             }
-            Notification::HostWarning { host, text }
-                if self.reported_events.insert(DedupKey::HostWarning(text.clone())) || self.verbosity > 0 =>
-            {
-                Some(format!("{}: {}", host_name(host), printable(text)))
-            }
-            Notification::LaunchFailed { host, error }
-                if self.verbosity > 0 || self.reported_events.insert(DedupKey::LaunchFailed(*host)) =>
-            {
+            Notification::HostWarning { host, text } => Some(format!("{}: {}", host_name(host), printable(text))),
+            Notification::LaunchFailed { host, error } => {
                 Some(format!("{}: {}; retrying", host_name(host), error.reason))
             }
             Notification::HostJoined { host, info } if self.verbosity > 0 => {
@@ -285,33 +304,22 @@ impl ProgressDisplay {
             Notification::CheckpointSaved { task } if self.verbosity > 0 => {
                 Some(format!("task {}: checkpoint saved", self.monitor.task_names.id(*task)))
             }
-            Notification::HostAdded { host, .. } if self.reported_events.insert(DedupKey::HostAdded(*host)) => {
-                Some(format!("{}: added", host_name(host)))
-            }
+            Notification::HostAdded { host, .. } => Some(format!("{}: added", host_name(host))),
             Notification::RowsWarning { text } => Some(format!("warning: {text}")),
             Notification::RerunExplained { text } => Some(text.clone()),
             Notification::FeedFailed { reason } => Some(format!("cannot create more tasks: {}", printable(reason))),
-            Notification::StrayProcesses { host, task, names }
-                if self.reported_events.insert(DedupKey::StrayProcesses) =>
-            {
-                Some(format!(
-                    "task {} on {} left background processes running, which were killed: {} (make the task wait for them, \
-                 or start them outside Titan; you can also start them in --setup to keep them until the batch \
+            Notification::StrayProcesses { host, task, names } => Some(format!(
+                "task {} on {} left background processes running, which were killed: {} (make the task wait for \
+                 them, or start them outside Titan; you can also start them in --setup to keep them until the batch \
                  finishes)",
-                    self.monitor.task_names.id(*task),
-                    host_name(host),
-                    truncate_chars(&printable(names), MAX_COMMAND_CHARS)
-                ))
-            }
-            Notification::ManagersUnreachable { reason }
-                if self.reported_events.insert(DedupKey::ManagersUnreachable) =>
-            {
+                self.monitor.task_names.id(*task),
+                host_name(host),
+                truncate_chars(&printable(names), MAX_COMMAND_CHARS)
+            )),
+            Notification::ManagersUnreachable { reason } => {
                 Some(format!("cannot reach any host that manages the batch: {}; retrying", printable(reason)))
             }
-            Notification::Blocked { reason } => {
-                let reason_key = reason.chars().take_while(|c| *c != ':').filter(|c| !c.is_ascii_digit()).collect();
-                self.reported_events.insert(DedupKey::Blocked(reason_key)).then(|| printable(reason))
-            }
+            Notification::Blocked { reason } => Some(printable(reason)),
             Notification::Stopping(_) => Some("stopping; press Ctrl-C again to stop immediately".to_owned()),
             Notification::Cancelling => Some("cancelled by 'titan cancel'; stopping".to_owned()),
             Notification::Manager(report) => self.format_report(report),
@@ -350,10 +358,12 @@ impl ProgressDisplay {
 
     /// Suggests `--detach` once, if it would save much of the time that the uploads will take.
     fn warn_about_repeated_uploads(&mut self, now: Instant) {
-        let saved_time = self.monitor.tally.transfers.repeated_upload_time(now);
-        if let Some(saved_time) = saved_time.filter(|time| self.can_detach && *time > MIN_DETACH_SAVING)
-            && self.reported_events.insert(DedupKey::RepeatedUploads)
-        {
+        let Some(saved_time) = self.monitor.tally.transfers.repeated_upload_time(now) else { return };
+        if !self.can_detach || saved_time <= MIN_DETACH_SAVING {
+            return;
+        }
+        let is_new = self.reported_events.insert(DedupKey::RepeatedUploads);
+        if is_new {
             self.print_info(&format!(
                 "titan: sending the same inputs to each host takes about {} longer than sending them once; to send \
                  them once, start the batch with --detach, then run 'titan attach'",
@@ -394,6 +404,12 @@ impl BatchObserver for ProgressDisplay {
             && let Some(event) = events::format_notification(notification, &self.monitor.tally)
         {
             self.print_raw(event);
+        }
+        if let Some(key) = self.dedup_key(notification) {
+            let is_new = self.reported_events.insert(key);
+            if !is_new {
+                return;
+            }
         }
         if let Some(line) = self.format_notification(notification) {
             // Errors are reported even with `--quiet`.
