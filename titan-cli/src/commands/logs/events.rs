@@ -86,13 +86,49 @@ struct EventDecoder<'a> {
     cancellations: HashMap<TaskId, Option<FailureReason>>,
 }
 
+/// What a line of the event log reports.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum EventKind {
+    BatchStarted,
+    BatchStopped,
+    Control,
+    Assigned,
+    Reverted,
+    AttemptFailed,
+    TaskFinished(TaskLifecycle),
+}
+
+impl EventKind {
+    /// Returns the value of the JSON key `kind`.
+    fn name(self) -> &'static str {
+        match self {
+            Self::BatchStarted => "STARTED",
+            Self::BatchStopped => "STOPPED",
+            Self::Control => "CONTROL",
+            Self::Assigned => "ASSIGNED",
+            Self::Reverted => "REVERTED",
+            Self::AttemptFailed => "ATTEMPT_FAILED",
+            Self::TaskFinished(state) => state.as_str(),
+        }
+    }
+
+    /// Returns the value of the JSON key `event`, which keeps its former names for compatibility.
+    fn legacy_name(self) -> &'static str {
+        match self {
+            Self::BatchStarted => "BEGAN",
+            Self::BatchStopped => "ENDED",
+            Self::Assigned => "GIVEN",
+            Self::Reverted => "TAKEN_BACK",
+            Self::Control | Self::AttemptFailed | Self::TaskFinished(_) => self.name(),
+        }
+    }
+}
+
 /// One line of the event log.
-#[derive(Default)]
 struct BatchEvent {
     at_ms: u64,
     task: Option<TaskId>,
-    /// The value of the JSON key `event`. [`Self::to_json`] maps it to the current name.
-    legacy_kind: &'static str,
+    kind: EventKind,
     host: Option<HostId>,
     reason: Option<String>,
     /// Run time of a completed task.
@@ -137,12 +173,6 @@ impl EventDecoder<'_> {
 
     /// Returns the event for `entry`, or `None` if the entry is not shown. Call this before [`Self::apply`].
     fn decode(&self, entry: &JournalEntry) -> Option<BatchEvent> {
-        let new_event = |at_ms: u64, legacy_kind, description: String| BatchEvent {
-            at_ms,
-            legacy_kind,
-            description,
-            ..BatchEvent::default()
-        };
         match entry {
             JournalEntry::ManagerStarted { host_names, boot, at_ms, .. } => {
                 let status = match (&self.boot_id, boot) {
@@ -151,7 +181,8 @@ impl EventDecoder<'_> {
                     (Some(_), BootId::Replicated) => "STARTED (detached)",
                     (Some(_), _) => "STARTED (resumed)",
                 };
-                Some(new_event(*at_ms, "BEGAN", format!("batch {status} on {}", printable(&host_names.join(", ")))))
+                let description = format!("batch {status} on {}", printable(&host_names.join(", ")));
+                Some(BatchEvent::new(*at_ms, EventKind::BatchStarted, description))
             }
             JournalEntry::Manager { record, at_ms } => self.decode_record(record, *at_ms),
             JournalEntry::ManagerExited { completion, is_final, at_ms, .. } => {
@@ -160,11 +191,14 @@ impl EventDecoder<'_> {
                     "batch {status}: {} completed, {} failed, {} cancelled",
                     completion.completed, completion.failed, completion.cancelled
                 );
-                Some(new_event(*at_ms, "ENDED", description))
+                Some(BatchEvent::new(*at_ms, EventKind::BatchStopped, description))
             }
             JournalEntry::HostAdded(host) => {
                 let description = format!("added host {}", printable(&host.name));
-                Some(BatchEvent { reason: Some(description.clone()), ..new_event(host.at_ms, "CONTROL", description) })
+                Some(BatchEvent {
+                    reason: Some(description.clone()),
+                    ..BatchEvent::new(host.at_ms, EventKind::Control, description)
+                })
             }
             JournalEntry::ValuesRead { .. }
             | JournalEntry::TaskIdentified { .. }
@@ -190,14 +224,11 @@ impl EventDecoder<'_> {
 
     fn decode_record(&self, record: &ManagerRecord, at_ms: u64) -> Option<BatchEvent> {
         let new_task_event =
-            |task: TaskId, legacy_kind, host: Option<HostId>, reason: Option<&str>, description: String| BatchEvent {
-                at_ms,
+            |task: TaskId, kind, host: Option<HostId>, reason: Option<&str>, description: String| BatchEvent {
                 task: Some(task),
-                legacy_kind,
                 host,
                 reason: reason.map(str::to_owned),
-                description,
-                ..BatchEvent::default()
+                ..BatchEvent::new(at_ms, kind, description)
             };
         match record {
             // The attempt of a task that was reused at run time never reached its host.
@@ -205,7 +236,7 @@ impl EventDecoder<'_> {
             ManagerRecord::AttemptAssigned { task, attempt, host } => {
                 let description =
                     if self.assignments.contains_key(attempt) { "ADOPTED by the new manager" } else { "ASSIGNED" };
-                Some(new_task_event(*task, "GIVEN", Some(*host), None, description.to_owned()))
+                Some(new_task_event(*task, EventKind::Assigned, Some(*host), None, description.to_owned()))
             }
             ManagerRecord::AttemptDropped { attempt } => {
                 let (task, host) = *self.assignments.get(attempt)?;
@@ -215,12 +246,12 @@ impl EventDecoder<'_> {
                 let description =
                     "REVERTED to pending: the attempt was interrupted or never started; the task can be assigned again"
                         .to_owned();
-                Some(new_task_event(task, "TAKEN_BACK", Some(host), None, description))
+                Some(new_task_event(task, EventKind::Reverted, Some(host), None, description))
             }
             ManagerRecord::AttemptFailed { task, host, reason, .. }
             | ManagerRecord::MemoryRaised { task, host, reason, .. } => {
                 let description = format!("attempt failed: {}", printable(reason));
-                Some(new_task_event(*task, "ATTEMPT_FAILED", Some(*host), Some(&**reason), description))
+                Some(new_task_event(*task, EventKind::AttemptFailed, Some(*host), Some(&**reason), description))
             }
             ManagerRecord::TaskFinished { outcome, .. } if self.is_repeated_cancellation(outcome) => None,
             ManagerRecord::TaskFinished {
@@ -229,7 +260,8 @@ impl EventDecoder<'_> {
             } if self.history.counters.is_reused(*task) => {
                 let remark = self.history.task(*task).remark().unwrap_or_default();
                 let description = format!("{}: {}", state.as_str(), printable(&remark));
-                Some(BatchEvent { is_reused: true, ..new_task_event(*task, state.as_str(), None, None, description) })
+                let event = new_task_event(*task, EventKind::TaskFinished(*state), None, None, description);
+                Some(BatchEvent { is_reused: true, ..event })
             }
             ManagerRecord::TaskFinished {
                 outcome: TaskOutcome { task, state, host, reason, process, .. },
@@ -245,17 +277,15 @@ impl EventDecoder<'_> {
                 if let Some(wall_time) = wall_time {
                     description.push_str(&format!(" in {}", human_duration(wall_time)));
                 }
-                let event = new_task_event(*task, state.as_str(), *host, reason.as_deref(), description);
+                let event =
+                    new_task_event(*task, EventKind::TaskFinished(*state), *host, reason.as_deref(), description);
                 Some(BatchEvent { wall_seconds: wall_time.map(|wall_time| wall_time.as_secs_f64()), ..event })
             }
             ManagerRecord::Control { control, .. } => {
                 let description = describe_control(control, |host| self.history.host_name(host).to_owned());
                 Some(BatchEvent {
-                    at_ms,
-                    legacy_kind: "CONTROL",
                     reason: Some(description.clone()),
-                    description,
-                    ..BatchEvent::default()
+                    ..BatchEvent::new(at_ms, EventKind::Control, description)
                 })
             }
             ManagerRecord::JobGrown { .. }
@@ -269,16 +299,20 @@ impl EventDecoder<'_> {
 }
 
 impl BatchEvent {
+    fn new(at_ms: u64, kind: EventKind, description: String) -> Self {
+        Self { at_ms, task: None, kind, host: None, reason: None, wall_seconds: None, is_reused: false, description }
+    }
+
     /// Returns a hash that is the same in the remote and the local journal of a detached batch.
     fn identity(&self, entry: &JournalEntry, hasher: &RandomState) -> u64 {
         match entry {
             // For a task with output files, the finish time may differ between the journals.
             JournalEntry::Manager { record: ManagerRecord::TaskFinished { outcome, .. }, .. } if outcome.has_result => {
-                hasher.hash_one((self.legacy_kind, outcome.task, outcome.attempt))
+                hasher.hash_one((self.kind.name(), outcome.task, outcome.attempt))
             }
             _ => hasher.hash_one((
                 self.at_ms,
-                self.legacy_kind,
+                self.kind.name(),
                 self.task,
                 self.host.map(|host| host.0),
                 &self.description,
@@ -291,25 +325,18 @@ impl BatchEvent {
         let task_prefix = self.task.map(|task| format!("task {}  ", history.naming.id(task))).unwrap_or_default();
         let host_suffix =
             self.host.map(|host| format!("  (host {})", printable(history.host_name(host)))).unwrap_or_default();
-        let failed_task = self.task.filter(|_| self.legacy_kind == TaskLifecycle::Failed.as_str());
+        let has_failed = self.kind == EventKind::TaskFinished(TaskLifecycle::Failed);
+        let failed_task = if has_failed { self.task } else { None };
         let values = failed_task.map(|task| history.task(task).values_text()).filter(|values| !values.is_empty());
         let values_suffix = values.map(|values| format!("  (values {values})")).unwrap_or_default();
         format!("{timestamp}  {task_prefix}{}{host_suffix}{values_suffix}", self.description)
     }
 
     fn to_json(&self, history: &BatchHistory) -> Value {
-        // The `event` key keeps its legacy values for compatibility, and the `kind` key has the current names.
-        let kind = match self.legacy_kind {
-            "BEGAN" => "STARTED",
-            "GIVEN" => "ASSIGNED",
-            "ENDED" => "STOPPED",
-            "TAKEN_BACK" => "REVERTED",
-            other => other,
-        };
         json!({
             "at": format_timestamp(self.at_ms),
-            "kind": kind,
-            "event": self.legacy_kind,
+            "kind": self.kind.name(),
+            "event": self.kind.legacy_name(),
             "job": self.task.map(|task| task.job.0),
             "task": self.task.map(|task| task.index),
             "id": self.task.map(|task| history.naming.id(task).to_string()),
