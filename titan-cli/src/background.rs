@@ -259,7 +259,9 @@ impl BackgroundProcess {
         });
         let (mut path, mut messages) = loop {
             tokio::select! {
-                result = &mut read_path_task => break result.map_err(io::Error::other).flatten().map_err(|error| background_error(&error))?,
+                result = &mut read_path_task => {
+                    break result.map_err(io::Error::other).flatten().map_err(|error| background_error(&error))?;
+                }
                 reason = self.signals.next() => self.forward_signal(reason),
             }
         };

@@ -196,10 +196,13 @@ impl BatchRun<'_> {
     ) -> Result<(), LifecycleError> {
         let on_info = |message: &str| presenter.show(MessageLevel::Info, message);
         let on_warning = |message: &str| presenter.show(MessageLevel::Warning, message);
+        let reporter = InstallReporter { progress: &on_info, warn: &on_warning };
         tokio::select! {
             biased;
-            result = self.prepared.install_environments(InstallReporter { progress: &on_info, warn: &on_warning }) => result?,
-            reason = shutdown.next() => return Err(self.handle.interrupted_error(LifecycleStep::InstallEnvironments, reason)),
+            result = self.prepared.install_environments(reporter) => result?,
+            reason = shutdown.next() => {
+                return Err(self.handle.interrupted_error(LifecycleStep::InstallEnvironments, reason));
+            }
             () = wait_for_cancel(&self.handle.stored.path) => {
                 if is_detached {
                     return Err(LifecycleError::CancelledDuringHandover(self.handle.stored.id.clone()));

@@ -51,6 +51,9 @@ pub(super) fn build_timeline_data(history: &BatchHistory, analysis: &BatchAnalys
         .map(|outage| json!([outage.host, outage.description, offset_ms(outage.start_ms), offset_ms(outage.end_ms)]));
     let manager_changes =
         history.manager_changes().into_iter().map(|(at_ms, change)| json!([offset_ms(at_ms), change_label(change)]));
+    let waits = annotations.wait_reasons.iter().map(|(at_ms, reasons)| json!([offset_ms(*at_ms), reasons]));
+    let speculative_attempts =
+        annotations.speculative_attempts.iter().map(|(host, at_ms)| json!([host, offset_ms(*at_ms)]));
     json!({
         // The duration of the timeline.
         "span": total_ms,
@@ -61,11 +64,11 @@ pub(super) fn build_timeline_data(history: &BatchHistory, analysis: &BatchAnalys
         "running": busy_slots,
         "faults": faults.take(MAX_DRAWN_ITEMS).collect::<Vec<_>>(),
         "manager_changes": manager_changes.collect::<Vec<_>>(),
-        "waits": annotations.wait_reasons.iter().take(MAX_DRAWN_ITEMS).map(|(at_ms, reasons)| json!([offset_ms(*at_ms), reasons])).collect::<Vec<_>>(),
+        "waits": waits.take(MAX_DRAWN_ITEMS).collect::<Vec<_>>(),
         // Host outages.
         "out": outages.take(MAX_DRAWN_ITEMS).collect::<Vec<_>>(),
         // Speculative attempts, which duplicate a task that is slow on another host.
-        "helps": annotations.speculative_attempts.iter().take(MAX_DRAWN_ITEMS).map(|(host, at_ms)| json!([host, offset_ms(*at_ms)])).collect::<Vec<_>>(),
+        "helps": speculative_attempts.take(MAX_DRAWN_ITEMS).collect::<Vec<_>>(),
     })
 }
 

@@ -207,7 +207,11 @@ async fn run_viewer(viewer: BatchViewer) -> Result<u8, CliError> {
                 progress.finish();
             }
             if BatchView::load(&batch).is_ok_and(|view| view.last_exit.is_some()) {
-                stdio::print_stderr(&format!("titan: batch {} has finished; get its remaining output with: {}", batch.id, batch.command("attach")));
+                stdio::print_stderr(&format!(
+                    "titan: batch {} has finished; get its remaining output with: {}",
+                    batch.id,
+                    batch.command("attach")
+                ));
             } else {
                 report_still_running(&batch);
             }

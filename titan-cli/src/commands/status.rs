@@ -421,13 +421,22 @@ fn format_json(batch: &StoredBatch, view: &BatchView, failures: &[ListedFailure<
             "managers": view.manager_hosts,
             "leader": progress.group.as_ref().and_then(|raft_group| raft_group.leader.as_ref()),
             "quorum": progress.group.as_ref().map(|raft_group| raft_group.has_quorum),
-            "unreachable_managers": progress.group.iter().flat_map(|raft_group| &raft_group.unavailable).map(|(host, _)| host).collect::<Vec<_>>(),
+            "unreachable_managers": progress.group.iter()
+            .flat_map(|raft_group| &raft_group.unavailable)
+            .map(|(host, _)| host)
+            .collect::<Vec<_>>(),
             "manager_host": view.holder.as_ref().map(|lock_holder| &lock_holder.host),
             "on": view.holder.as_ref().map(|lock_holder| &lock_holder.host),
             "tasks": {
-                "total": progress.total, "growing": progress.is_growing, "final_total": progress.final_total(),
-                "pending": progress.counts().pending(), "scheduled": progress.scheduled,
-                "running": progress.running, "completed": progress.completed, "failed": progress.failed, "cancelled": progress.cancelled,
+                "total": progress.total,
+                "growing": progress.is_growing,
+                "final_total": progress.final_total(),
+                "pending": progress.counts().pending(),
+                "scheduled": progress.scheduled,
+                "running": progress.running,
+                "completed": progress.completed,
+                "failed": progress.failed,
+                "cancelled": progress.cancelled,
             },
             "jobs": progress.jobs.to_json(),
             "reused": progress.reused,

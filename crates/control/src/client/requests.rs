@@ -155,10 +155,15 @@ impl BatchClient {
     /// local process accepts requests.
     async fn call_local_mailbox(&self, request: &BatchRequest) -> Result<Option<BatchResponse>, Error> {
         let batch_dir = &self.batch.path;
+        let wait_for_detach = async {
+            while DetachRecord::read(batch_dir).is_none() {
+                sleep(LOCAL_POLL_INTERVAL).await;
+            }
+        };
         tokio::select! {
             response = mailbox::call(batch_dir, request) => Ok(response?),
             // Stop waiting once the batch is detached. The local process may then be a download, which never responds.
-            () = async { while DetachRecord::read(batch_dir).is_none() { sleep(LOCAL_POLL_INTERVAL).await } } => Ok(None),
+            () = wait_for_detach => Ok(None),
         }
     }
 }

@@ -193,13 +193,19 @@ impl AgentConnection {
                 }
                 result = read, if gated_read_bytes < MAX_GATED_READ_BYTES => ConnectionWakeup::Read(result?),
                 commands = self.command_rx.recv(), if is_command_channel_open => ConnectionWakeup::Commands(commands),
-                chunks = self.offered_files.next_chunks(&*self.system, has_send_capacity) => ConnectionWakeup::ChunksReady(chunks),
+                chunks = self.offered_files.next_chunks(&*self.system, has_send_capacity) => {
+                    ConnectionWakeup::ChunksReady(chunks)
+                }
                 _ = self.stop_rx.wait_for(|stop| *stop), if !is_stopping => ConnectionWakeup::Stop,
-                _ = turn_changes.changed(), if self.upload_turn == UploadTurn::Waiting => ConnectionWakeup::SessionDeadline,
+                _ = turn_changes.changed(), if self.upload_turn == UploadTurn::Waiting => {
+                    ConnectionWakeup::SessionDeadline
+                }
                 _ = idle_checks.tick() => ConnectionWakeup::IdleCheck,
                 // No frames can be added while a write is in progress, so the session's deadline is ignored until the
                 // write finishes.
-                () = sleep_until(session_deadline), if write_offset == write_buffer.len() => ConnectionWakeup::SessionDeadline,
+                () = sleep_until(session_deadline), if write_offset == write_buffer.len() => {
+                    ConnectionWakeup::SessionDeadline
+                }
             };
             match wakeup {
                 ConnectionWakeup::Wrote(length) => {

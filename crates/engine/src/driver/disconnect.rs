@@ -68,9 +68,15 @@ impl BatchDriver<'_> {
             while !is_aborted && shutdown.next().await == ShutdownReason::Hangup {}
             sleep(ABORT_TIMEOUT).await;
         };
+        let join_all = async {
+            while let Some(result) = join_set.join_next().await {
+                propagate_panic(result);
+            }
+        };
+        let unconfirmed_hosts = &mut self.core.report.unconfirmed_hosts;
         tokio::select! {
-            () = async { while join_set.join_next().await.map(propagate_panic).is_some() {} } => {}
-            never = drain_events(&mut self.inputs.host_events, &mut self.core.report.unconfirmed_hosts) => match never {},
+            () = join_all => {}
+            never = drain_events(&mut self.inputs.host_events, unconfirmed_hosts) => match never {},
             () = abort_timer, if is_interrupted => {}
             () = sleep_until(deadline) => {}
         }

@@ -114,8 +114,9 @@ impl<'a> JournalFollower<'a> {
             // task, that task's result comes later in the log, so stopping would deadlock.
             let has_room = self.core.manager.backpressure() != Backpressure::All || self.core.manager.has_finished();
             let can_receive = has_room && self.core.report.disposition != BatchDisposition::Lost;
+            let wants_event = can_receive && !self.has_leader_finished && !self.core.manager.is_reopening();
             tokio::select! {
-                event = download_events.recv(), if can_receive && !self.has_leader_finished && !self.core.manager.is_reopening() => match event {
+                event = download_events.recv(), if wants_event => match event {
                     Some(DownloadEvent::Entries { entries, cursor }) => self.replay(entries, cursor).await,
                     Some(DownloadEvent::Notification(notification)) => self.forward_notification(&notification),
                     Some(DownloadEvent::Progress(progress)) => self.on_leader_progress(&progress),

@@ -114,7 +114,7 @@ pub(crate) fn environment_warnings(environment: &HostEnvironment, lease: Duratio
         environment.locale_fallback.as_ref().and_then(|locale| locale.split_once(' ')).map(|(fallback, missing)| {
             format!(
                 "locale {missing} is not installed, so tasks use {fallback} (to use the same locale on all hosts, set \
-             LC_ALL=C.UTF-8 with --env, or with 'env' in a batch file)"
+                 LC_ALL=C.UTF-8 with --env, or with 'env' in a batch file)"
             )
         });
     // No warning is needed for the local host, where the same logout also kills Titan.

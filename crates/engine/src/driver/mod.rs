@@ -364,8 +364,14 @@ impl<'a> BatchDriver<'a> {
                 self.spawn_supervisors(join_set);
             }
             tokio::select! {
-                1.. = self.inputs.host_events.recv_many(&mut host_events, MAX_EVENTS_PER_RECV) => self.on_host_events(&mut host_events),
-                1.. = self.inputs.feed_events.recv_many(&mut feed_events, MAX_EVENTS_PER_RECV), if stop_deadline.is_none() => self.on_feed_events(&mut feed_events),
+                1.. = self.inputs.host_events.recv_many(&mut host_events, MAX_EVENTS_PER_RECV) => {
+                    self.on_host_events(&mut host_events);
+                }
+                1.. = self.inputs.feed_events.recv_many(&mut feed_events, MAX_EVENTS_PER_RECV),
+                    if stop_deadline.is_none() =>
+                {
+                    self.on_feed_events(&mut feed_events);
+                }
                 Some(envelope) = self.inputs.requests.recv() => self.on_request(envelope),
                 Some(result) = join_set.join_next() => propagate_panic(result),
                 staged = self.staging.next() => self.on_staged(staged),
@@ -379,9 +385,12 @@ impl<'a> BatchDriver<'a> {
                         return LoopExit::HandedOver(adopted_hosts);
                     }
                 }
-                reason = shutdown.next() => if self.start_shutdown_or_abort(reason) {
-                    return LoopExit::Aborted;
-                },
+                reason = shutdown.next() => {
+                    let should_abort = self.start_shutdown_or_abort(reason);
+                    if should_abort {
+                        return LoopExit::Aborted;
+                    }
+                }
                 () = sleep_until_deadline(inhibit_at) => {
                     inhibit_at = None;
                     _sleep_inhibitor = self.directory.system().inhibit_sleep();

@@ -275,7 +275,9 @@ impl HostSupervisor {
             let launch_result = tokio::select! {
                 launch_result = launch => match launch_result {
                     ControlFlow::Continue(launch_result) => launch_result,
-                    ControlFlow::Break(reason) => return Err(self.end_lost_session(worker, &reason, LostAgentState::Dead).await),
+                    ControlFlow::Break(reason) => {
+                        return Err(self.end_lost_session(worker, &reason, LostAgentState::Dead).await);
+                    }
                 },
                 () = connection.wait_for_close() => {
                     return Err(self.end_lost_session(worker, "heartbeat timed out", LostAgentState::Unknown).await);

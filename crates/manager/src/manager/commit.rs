@@ -46,8 +46,10 @@ impl Manager {
             self.halt_if_multiple_jobs();
             self.cancel_task(task, None);
             // Drop the journal record that `cancel_task` has just emitted.
-            self.effects
-                .retain(|effect| !matches!(effect, ManagerEffect::Record(ManagerRecord::TaskFinished { outcome, .. }) if outcome.task == task));
+            self.effects.retain(|effect| match effect {
+                ManagerEffect::Record(ManagerRecord::TaskFinished { outcome, .. }) => outcome.task != task,
+                _ => true,
+            });
         }
     }
 

@@ -54,18 +54,26 @@ pub(super) fn find_misread_braces(
         let before = &text[..offset];
         let (name, _) = text[offset + 1..].split_once('}')?;
         if has_placeholder(&format!("{{{name}}}")) {
-            let is_count = name.parse::<u32>().is_ok() && ["9]", "z]", "Z]", "f]", ":]]", "\\d", "\\w"].iter().any(|class| before.ends_with(class));
+            let is_count = name.parse::<u32>().is_ok()
+                && ["9]", "z]", "Z]", "f]", ":]]", "\\d", "\\w"].iter().any(|class| before.ends_with(class));
             return is_count.then(|| {
-                format!("{{{name}}} is replaced by a value; for a count in a regular expression, write {{{name},{name}}}")
+                format!(
+                    "{{{name}}} is replaced by a value; for a count in a regular expression, write {{{name},{name}}}"
+                )
             });
         }
         let column = name.trim_end_matches(['.', '/']);
-        let is_in_first_row = first_line.split([',', ';', '\t']).any(|cell| cell.trim_matches([' ', '"', '\r']).eq_ignore_ascii_case(column));
+        let is_in_first_row = first_line
+            .split([',', ';', '\t'])
+            .any(|cell| cell.trim_matches([' ', '"', '\r']).eq_ignore_ascii_case(column));
         let is_identifier = column.chars().all(|c| c.is_alphanumeric() || c == '_');
-        let belongs_to_other_syntax = before.ends_with(['$', '%', '@', '\\']); let resembles_column = is_in_first_row || (is_identifier && lacks_placeholder); let is_column = column.starts_with(char::is_alphabetic) && !belongs_to_other_syntax && resembles_column; 
+        let belongs_to_other_syntax = before.ends_with(['$', '%', '@', '\\']);
+        let resembles_column = is_in_first_row || (is_identifier && lacks_placeholder);
+        let is_column = column.starts_with(char::is_alphabetic) && !belongs_to_other_syntax && resembles_column;
         (may_lack_header && is_column).then(|| {
             format!(
-                "{{{}}} is not replaced; if the first row has the column names, add --header : (or use {{}} for the value)",
+                "{{{}}} is not replaced; if the first row has the column names, add --header : (or use {{}} for the \
+                 value)",
                 shorten(name)
             )
         })

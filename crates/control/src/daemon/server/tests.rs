@@ -81,8 +81,10 @@ async fn with_daemon(test: impl AsyncFnOnce(&TestCallers)) {
     let callers = TestCallers { clients, peers };
     // An open connection keeps the daemon from exiting.
     let _client = callers.send(Caller::Client, &DaemonCall::Ping).await;
+    let daemon =
+        Daemon::run(&directory, None, Arc::new(RealSystem), network, Arc::new(DirectTransport), client_receiver);
     tokio::select! {
-        result = Daemon::run(&directory, None,  Arc::new(RealSystem), network, Arc::new(DirectTransport), client_receiver) => panic!("{result:?}"),
+        result = daemon => panic!("{result:?}"),
         () = test(&callers) => {}
     }
 }

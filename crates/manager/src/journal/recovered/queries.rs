@@ -88,7 +88,10 @@ impl RecoveredState {
 
     /// Returns the finished tasks that have not been fully reported.
     pub fn unreported_tasks(&self) -> impl Iterator<Item = TaskId> {
-        let is_unreported = |task: &RecoveredTask| matches!(&task.state, RecoveredTaskState::Finished(finished) if !finished.is_reported);
+        let is_unreported = |task: &RecoveredTask| match &task.state {
+            RecoveredTaskState::Finished(finished) => !finished.is_reported,
+            _ => false,
+        };
         self.tasks.iter().filter(move |(_, recovered)| is_unreported(recovered)).map(|(task, _)| *task)
     }
 
@@ -106,7 +109,10 @@ impl RecoveredState {
 
     /// Returns the COMPLETED tasks that have not been reported.
     pub fn unreported_completions(&self) -> impl Iterator<Item = TaskId> {
-        let is_completed = |task: &RecoveredTask| matches!(&task.state, RecoveredTaskState::Finished(finished) if finished.outcome.state == TaskLifecycle::Completed);
+        let is_completed = |task: &RecoveredTask| match &task.state {
+            RecoveredTaskState::Finished(finished) => finished.outcome.state == TaskLifecycle::Completed,
+            _ => false,
+        };
         self.tasks.iter().filter(move |(_, recovered)| is_completed(recovered)).map(|(task, _)| *task)
     }
 
@@ -203,7 +209,10 @@ impl RecoveredState {
     /// Returns the tasks that were reusing the result of another batch when Titan exited, and whose output files were
     /// not journaled yet.
     pub fn partially_reused_tasks(&self) -> Vec<TaskId> {
-        let is_partially_reused = |recovered: &RecoveredTask| matches!(&recovered.state, RecoveredTaskState::Committing(result) if result.is_reused());
+        let is_partially_reused = |recovered: &RecoveredTask| match &recovered.state {
+            RecoveredTaskState::Committing(result) => result.is_reused(),
+            _ => false,
+        };
         self.tasks.iter().filter(|(_, recovered)| is_partially_reused(recovered)).map(|(task, _)| *task).collect()
     }
 
