@@ -9,7 +9,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use serde_json::Value;
-use titan_config::cluster::{Cluster, Host, Reach};
+use titan_config::cluster::{Cluster, ConnectionMethod, Host};
 use titan_launch::binaries::{ExecutableKind, HostBinary};
 use titan_launch::ssh::options::{SSH, SshDestination};
 use titan_launch::{binaries, script};
@@ -202,7 +202,8 @@ fn measure_cancel_latency(bench: &mut Bench, ssh_hosts: &SshHosts<'_>) -> io::Re
 impl<'a> SshHosts<'a> {
     /// Selects up to [`MAX_HOSTS`] SSH hosts from `cluster`, and measures the bandwidth from the first one.
     fn new(cluster: &'a Cluster, cluster_file: Option<&Path>) -> io::Result<Self> {
-        let ssh_reachable_hosts = cluster.hosts.iter().filter(|host| matches!(host.reach, Reach::Ssh { .. }));
+        let ssh_reachable_hosts =
+            cluster.hosts.iter().filter(|host| matches!(host.reach, ConnectionMethod::Ssh { .. }));
         let hosts: Vec<&Host> = ssh_reachable_hosts.take(MAX_HOSTS).collect();
         if hosts.is_empty() {
             return Err(io::Error::other("none of the selected hosts uses SSH"));

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use titan_config::cluster::{Cluster, Host, Reach};
+use titan_config::cluster::{Cluster, ConnectionMethod, Host};
 
 /// Maps the name of each Slurm node that is reached through a login node to that login node.
 ///
@@ -25,7 +25,8 @@ pub fn daemon_hosts(cluster: &Cluster) -> Vec<Host> {
     let login_nodes_by_name: BTreeMap<String, Host> =
         login_nodes(cluster).into_values().map(|host| (host.name.clone(), host)).collect();
     // The local machine runs no daemon, and neither do the nodes of a Slurm or Kubernetes pool.
-    let other_hosts = cluster.hosts.iter().filter(|host| host.reach != Reach::Local && host.pool().is_none());
+    let other_hosts =
+        cluster.hosts.iter().filter(|host| host.reach != ConnectionMethod::Local && host.pool().is_none());
     let other_hosts: Vec<Host> =
         other_hosts.filter(|host| !login_nodes_by_name.contains_key(&host.name)).cloned().collect();
     login_nodes_by_name.into_values().chain(other_hosts).collect()

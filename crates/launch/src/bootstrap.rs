@@ -10,7 +10,7 @@ use std::io;
 use std::path::PathBuf;
 
 use titan_agent::serve::{host_environment, is_rendezvous_name};
-use titan_config::cluster::{Host, Reach};
+use titan_config::cluster::{ConnectionMethod, Host};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use super::binaries::{BinaryCache, ExecutableKind, HostBinary};
@@ -55,10 +55,10 @@ impl AgentSettings {
 fn cache_dir_hint(host: &Host) -> &'static str {
     match host.reach {
         _ if host.pod().is_some() => "in the pod template, mount an emptyDir volume on /tmp",
-        Reach::Command(_) => {
+        ConnectionMethod::Command(_) => {
             "make /tmp writable on the host, or have its 'command' start the shell with 'env XDG_CACHE_HOME=DIR sh'"
         }
-        Reach::Slurm(_) if host.login_node().is_none() => {
+        ConnectionMethod::Slurm(_) if host.login_node().is_none() => {
             "before running titan, set XDG_CACHE_HOME to a directory that you own on the nodes"
         }
         _ => "in the host's shell startup file, set XDG_CACHE_HOME to a directory that you own",

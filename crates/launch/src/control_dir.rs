@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, kill_process};
 use titan_config::Error;
-use titan_config::cluster::{Cluster, Reach, SshOptions};
+use titan_config::cluster::{Cluster, ConnectionMethod, SshOptions};
 use titan_fs::temp_files::TempFileRegistry;
 
 use crate::LaunchError;
@@ -52,7 +52,8 @@ impl ControlDirectory {
         name: &str,
         temp_files: Option<&TempFileRegistry>,
     ) -> Result<Option<Self>, Error> {
-        if !cluster.hosts.iter().any(|host| matches!(host.reach, Reach::Ssh { .. }) || host.pool().is_some()) {
+        if !cluster.hosts.iter().any(|host| matches!(host.reach, ConnectionMethod::Ssh { .. }) || host.pool().is_some())
+        {
             return Ok(None);
         }
         Self::new(&cluster.ssh, name, temp_files).map(Some)

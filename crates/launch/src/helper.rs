@@ -4,7 +4,7 @@
 use std::io;
 use std::time::Duration;
 
-use titan_config::cluster::{Host, Reach};
+use titan_config::cluster::{ConnectionMethod, Host};
 use titan_config::text::printable;
 use titan_proto::helper::{self, HelperReply, HelperRequest};
 use titan_proto::{codec, length_prefix};
@@ -47,8 +47,8 @@ impl HelperError {
 /// or the local machine. Any other host is returned unchanged.
 pub fn storage_host(host: &Host) -> Host {
     match host.reach {
-        Reach::Slurm(_) => {
-            host.login_node().unwrap_or_else(|| Host { reach: Reach::Local, agent: None, ..host.clone() })
+        ConnectionMethod::Slurm(_) => {
+            host.login_node().unwrap_or_else(|| Host { reach: ConnectionMethod::Local, agent: None, ..host.clone() })
         }
         _ => host.clone(),
     }

@@ -80,7 +80,7 @@ use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
 use titan_config::Error;
-use titan_config::cluster::{Cluster, Host, Reach, SshOptions};
+use titan_config::cluster::{Cluster, ConnectionMethod, Host, SshOptions};
 use titan_fs::temp_files::TempFileRegistry;
 use titan_proto::hash::sha256_hex;
 use titan_proto::id::BatchId;
@@ -302,10 +302,10 @@ pub fn launcher_for(host: &Host, options: &SshOptions) -> Arc<dyn Launcher> {
         return launcher;
     }
     match &host.reach {
-        Reach::Local => Arc::new(local::LocalLauncher::new(host)),
-        Reach::Command(args) => Arc::new(command::CommandLauncher::new(host, args)),
-        Reach::Ssh { .. } => Arc::new(ssh::SshLauncher::new(host, options.control)),
-        Reach::Slurm(_) => unreachable!("a Slurm node belongs to a pool"),
-        Reach::Deputy(_) => Arc::new(UnreachableLauncher),
+        ConnectionMethod::Local => Arc::new(local::LocalLauncher::new(host)),
+        ConnectionMethod::Command(args) => Arc::new(command::CommandLauncher::new(host, args)),
+        ConnectionMethod::Ssh { .. } => Arc::new(ssh::SshLauncher::new(host, options.control)),
+        ConnectionMethod::Slurm(_) => unreachable!("a Slurm node belongs to a pool"),
+        ConnectionMethod::Deputy(_) => Arc::new(UnreachableLauncher),
     }
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use titan_agent::serve::host_environment;
-use titan_config::cluster::{Cluster, Reach};
+use titan_config::cluster::{Cluster, ConnectionMethod};
 
 /// The variable that overrides all other locale variables.
 const LC_ALL: &str = "LC_ALL";
@@ -16,7 +16,7 @@ pub struct TaskLocale(BTreeMap<String, String>);
 impl TaskLocale {
     /// Returns the user's locale, or `None` if all hosts are local and therefore inherit it.
     pub(crate) fn for_cluster(cluster: &Cluster) -> Option<Self> {
-        let has_remote_hosts = cluster.hosts.iter().any(|host| host.reach != Reach::Local);
+        let has_remote_hosts = cluster.hosts.iter().any(|host| host.reach != ConnectionMethod::Local);
         has_remote_hosts.then(|| Self::from_env(unicode_env_vars()))
     }
 

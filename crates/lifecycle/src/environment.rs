@@ -8,7 +8,7 @@ use std::ffi::{OsStr, OsString};
 use std::io;
 use std::os::unix::ffi::OsStrExt;
 
-use titan_config::cluster::{Host, Reach};
+use titan_config::cluster::{ConnectionMethod, Host};
 use titan_config::text::printable;
 use titan_proto::files::BlobId;
 use titan_spec::batch::{Batch, Job};
@@ -66,7 +66,7 @@ pub(crate) fn describe_changes(batch: &Batch, directory: &BatchDir) -> Option<St
 
 /// Returns `true` if a task could get the variable from Titan's own environment.
 fn is_inherited(batch: &Batch, name: &str) -> bool {
-    let host_inherits = |host: &Host| host.reach == Reach::Local && !host.env.contains_key(name);
+    let host_inherits = |host: &Host| host.reach == ConnectionMethod::Local && !host.env.contains_key(name);
     let job_inherits = |job: &Job| job.is_command() && job.env.iter().all(|variable| variable.name != name.as_bytes());
     batch.cluster.hosts.iter().any(host_inherits) && batch.jobs.iter().any(job_inherits)
 }

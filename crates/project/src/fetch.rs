@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 use futures_util::future::join_all;
 use titan_blobs::archive::ArchiveUnpacker;
 use titan_config::Error;
-use titan_config::cluster::{Cluster, Host, Reach};
+use titan_config::cluster::{Cluster, ConnectionMethod, Host};
 use titan_fs::{create_private_dir_all, error_with_path, parent_dir, write_private_file};
 use titan_launch::LaunchContext;
 pub use titan_launch::helper::{HelperClient, HelperError, STALL_TIMEOUT, storage_host};
@@ -199,7 +199,7 @@ impl FetchRequest<'_> {
         // Skip pods, because a pod's files are deleted with it.
         let hosts = self.cluster.hosts.iter().filter(|host| host.pod().is_none());
         let (slurm_nodes, other_hosts): (Vec<&Host>, Vec<&Host>) =
-            hosts.partition(|host| matches!(host.reach, Reach::Slurm(_)));
+            hosts.partition(|host| matches!(host.reach, ConnectionMethod::Slurm(_)));
         // Slurm nodes share their home directory with their *storage host*, which is a login node or this machine.
         // Query the storage host first, because it needs no Slurm allocation.
         let mut slurm_storage_hosts: Vec<Host> = slurm_nodes.iter().copied().map(storage_host).collect();

@@ -9,8 +9,9 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 use titan_config::Error;
-use titan_config::cluster::Reach;
+use titan_config::cluster::ConnectionMethod;
 use titan_manager::TaskLifecycle;
+use titan_manager::journal::RecoveredState;
 use titan_proto::id::{AttemptId, TaskId};
 use titan_spec::batch::{Batch, Job};
 
@@ -117,8 +118,10 @@ fn unreported_attempts<'h>(
             AttemptStatus::Stopped | AttemptStatus::Withdrawn => unconfirmed_hosts.contains(host),
             _ => false,
         };
-        let runs_in_project =
-            || batch.cluster.is_local() && batch.cluster.find_host(host).is_some_and(|host| host.reach == Reach::Local);
+        let runs_in_project = || {
+            batch.cluster.is_local()
+                && batch.cluster.find_host(host).is_some_and(|host| host.reach == ConnectionMethod::Local)
+        };
         (is_unreported && !runs_in_project()).then_some((host, attempt.task, attempt.id?))
     });
     Ok(attempts.collect())

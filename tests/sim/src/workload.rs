@@ -8,7 +8,7 @@ use std::time::Duration;
 use std::{fs, io};
 
 use titan_config::cluster::slots::Slots;
-use titan_config::cluster::{Cluster, Host, Reach, Scheduler, SleepPolicy};
+use titan_config::cluster::{Cluster, ConnectionMethod, Host, Scheduler, SleepPolicy};
 use titan_config::templates::{PathPart, Placeholder, Template, ValueSelector};
 use titan_config::values::combine::ValueReadOptions;
 use titan_config::values::lines::ValueDelimiter;
@@ -81,13 +81,13 @@ pub(crate) fn build_batch(scenario: &SimScenario, directory: &Path) -> io::Resul
 }
 
 pub(crate) fn build_host(scenario: &SimScenario, machine: MachineId) -> Host {
-    let reach = match machine {
-        MachineId::LOCAL => Reach::Local,
+    let connection_method = match machine {
+        MachineId::LOCAL => ConnectionMethod::Local,
         // Declare an ssh host, because the leader of a detached batch restarts host daemons only on ssh hosts. The
         // simulated transport ignores the destination.
-        _ => Reach::Ssh { destination: String::new(), user: None, port: None },
+        _ => ConnectionMethod::Ssh { destination: String::new(), user: None, port: None },
     };
-    Host { slots: Slots::Exactly(scenario.slots[machine.0]), ..Host::new(machine.name(), reach) }
+    Host { slots: Slots::Exactly(scenario.slots[machine.0]), ..Host::new(machine.name(), connection_method) }
 }
 
 fn build_cluster(scenario: &SimScenario) -> Cluster {

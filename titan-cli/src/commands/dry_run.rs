@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use std::time::Duration;
 
-use titan_config::cluster::Reach;
+use titan_config::cluster::ConnectionMethod;
 use titan_config::cluster::slots::Slots;
 use titan_config::templates::shell;
 use titan_config::text::{pluralize, printable};
@@ -42,7 +42,7 @@ pub(super) fn print_hosts(batch: &Batch) {
             Slots::Jobs(jobs_option) => format!("slots: {jobs_option}"),
         };
         let allocation_note = match &host.reach {
-            Reach::Slurm(node) => {
+            ConnectionMethod::Slurm(node) => {
                 let (slurm_args, via_login_node) = match host.login_node() {
                     Some(login_node) => {
                         (node.batch_command("titan-ID"), format!(" from {}", printable(&login_node.name)))

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use clap::Args;
 use serde_json::{Value, json};
 use titan_agent::gpu::detect::{GpuDevice, GpuInventory, GpuVendor};
-use titan_config::cluster::{Cluster, Host, Reach};
+use titan_config::cluster::{Cluster, ConnectionMethod, Host};
 use titan_config::text::{display_width, printable};
 use titan_config::units::{human_duration, human_size};
 use titan_control::client::{ConnectivitySurvey, survey_connectivity};
@@ -86,7 +86,7 @@ pub(super) fn run(args: &HostsArgs) -> Result<u8, CliError> {
     if !args.json {
         crate::stdio::print_stderr(&format!("titan: {}", summary.as_deref().unwrap_or(DEFAULT_HOST_SUMMARY)));
     }
-    let survey = if args.check_detach && cluster.hosts.iter().any(|host| host.reach != Reach::Local) {
+    let survey = if args.check_detach && cluster.hosts.iter().any(|host| host.reach != ConnectionMethod::Local) {
         Some(titan_engine::runtime::block_on(async {
             let mut signals = SignalListener::install()?;
             let mut print_notice = |line: &str| crate::stdio::print_stderr(&format!("titan: {line}"));
@@ -204,7 +204,7 @@ async fn probe_and_release(host: &Host, context: &LaunchContext) -> Result<HostP
 async fn probe_host(host: &Host, launcher: &dyn Launcher, context: &LaunchContext) -> Result<HostProbe, LaunchError> {
     let mut shell = launcher.shell(context).await?;
     let mut facts = bootstrap::probe(&mut shell, &AgentSettings::from_host(host), &context.binaries).await?;
-    if host.reach == Reach::Local && host.agent.is_none() {
+    if host.reach == ConnectionMethod::Local && host.agent.is_none() {
         add_local_facts(&mut facts);
     } else {
         // The host is only usable if there is an agent binary for its platform.
@@ -214,7 +214,12 @@ async fn probe_host(host: &Host, launcher: &dyn Launcher, context: &LaunchContex
         limit_to_allocation(&mut facts, &allocation);
     }
     let round_trip_time = measure_round_trip(&mut shell).await?;
-    Ok(HostProbe { login_time: shell.login_time, round_trip_time, facts, is_local: host.reach == Reach::Local })
+    Ok(HostProbe {
+        login_time: shell.login_time,
+        round_trip_time,
+        facts,
+        is_local: host.reach == ConnectionMethod::Local,
+    })
 }
 
 /// Fills in the facts that the probe script cannot determine on a system without `/proc`.

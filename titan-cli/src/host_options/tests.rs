@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use clap::Parser;
 use proptest::prelude::*;
 use tempfile::TempDir;
-use titan_config::cluster::Reach;
+use titan_config::cluster::ConnectionMethod;
 use titan_config::cluster::slots::{Jobs, Slots};
 use titan_config::policy::PolicyKind;
 use titan_spec::hosts::{DEFAULT_HOST_SUMMARY, HostSelection, HostSelectionEnv};
@@ -194,8 +194,9 @@ fn hosts_flag_accepts_cluster_file_names_and_ssh_destinations() {
     other Cores
     ");
     let selection = machine.select(&["--hosts=ann@render2:2222"]);
-    let reach = Reach::Ssh { destination: "render2".into(), user: Some("ann".into()), port: Some(2222) };
-    assert_eq!(selection.cluster.hosts[0].reach, reach);
+    let connection_method =
+        ConnectionMethod::Ssh { destination: "render2".into(), user: Some("ann".into()), port: Some(2222) };
+    assert_eq!(selection.cluster.hosts[0].reach, connection_method);
     assert_eq!(selection.cluster.hosts[0].agent, Some(machine.temp_dir.path().join("config/titan/arm")));
     assert_eq!(selection.cluster.scheduler.policy, PolicyKind::RoundRobin);
     insta::assert_snapshot!(TestMachine::new().describe(&["--hosts=a,b"]), @"
@@ -209,7 +210,7 @@ fn hosts_flag_accepts_cluster_file_names_and_ssh_destinations() {
 fn colon_selects_local_host_of_cluster_file() {
     let machine = TestMachine::new().with_file("here/cluster.toml", BASIC_CLUSTER);
     assert_eq!(machine.select(&["--hosts=:"]).cluster.hosts[0].slots, Slots::Exactly(3));
-    assert_eq!(TestMachine::new().select(&["--hosts=:"]).cluster.hosts[0].reach, Reach::Local);
+    assert_eq!(TestMachine::new().select(&["--hosts=:"]).cluster.hosts[0].reach, ConnectionMethod::Local);
 }
 
 #[test]

@@ -71,7 +71,7 @@ fn is_dns_name(name: &str) -> bool {
 mod tests {
     use super::*;
     use crate::cluster::tests::{parse, parse_error};
-    use crate::cluster::{Host, Reach};
+    use crate::cluster::{ConnectionMethod, Host};
 
     fn cluster_file(address: &str) -> String {
         format!("[[host]]\nssh = 'a'\nadvertise = '{address}'\n")
@@ -118,7 +118,7 @@ mod tests {
 
     #[test]
     fn address_is_serialized_only_when_set() {
-        let default_host = Host::new("a", Reach::Local);
+        let default_host = Host::new("a", ConnectionMethod::Local);
         let advertising_host = parse(&cluster_file("gate:7070")).hosts.remove(0);
         for host in [default_host, advertising_host] {
             let json = serde_json::to_string(&host).unwrap();

@@ -4,7 +4,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use super::Ports;
-use super::{Cluster, Host, Reach, Scheduler, SshOptions, Trust, host, scheduler, ssh};
+use super::{Cluster, ConnectionMethod, Host, Scheduler, SshOptions, Trust, host, scheduler, ssh};
 use crate::cluster::slots::Slots;
 use crate::cluster::slurm::AllocationRequest;
 
@@ -49,14 +49,20 @@ fn documented_defaults_match_code() {
 
     assert_eq!(cluster.scheduler, Scheduler::default());
     assert_eq!(cluster.ssh, SshOptions::default());
-    let render1 = Reach::Ssh { destination: "render1".to_owned(), user: None, port: None };
-    let podman = Reach::Command(["podman", "exec", "-i", "c1", "sh"].map(str::to_owned).to_vec());
-    let custom_command =
-        Reach::Command(["podman", "exec", "-i", "--env", "LANG=C.UTF-8", "c2", "sh"].map(str::to_owned).to_vec());
-    let slurm = Reach::Slurm(AllocationRequest::parse("-p batch -c 8 -t 1h").unwrap().node);
-    let hosts =
-        [("render1", render1), ("localhost", Reach::Local), ("c1", podman), ("slurm", slurm), ("c2", custom_command)];
-    assert_eq!(cluster.hosts[..hosts.len()], hosts.map(|(name, reach)| Host::new(name, reach)));
+    let render1 = ConnectionMethod::Ssh { destination: "render1".to_owned(), user: None, port: None };
+    let podman = ConnectionMethod::Command(["podman", "exec", "-i", "c1", "sh"].map(str::to_owned).to_vec());
+    let custom_command = ConnectionMethod::Command(
+        ["podman", "exec", "-i", "--env", "LANG=C.UTF-8", "c2", "sh"].map(str::to_owned).to_vec(),
+    );
+    let slurm = ConnectionMethod::Slurm(AllocationRequest::parse("-p batch -c 8 -t 1h").unwrap().node);
+    let hosts = [
+        ("render1", render1),
+        ("localhost", ConnectionMethod::Local),
+        ("c1", podman),
+        ("slurm", slurm),
+        ("c2", custom_command),
+    ];
+    assert_eq!(cluster.hosts[..hosts.len()], hosts.map(|(name, connection_method)| Host::new(name, connection_method)));
     // The remaining host is the Kubernetes pod, which shares its default idle timeout with Slurm nodes.
     assert_eq!(cluster.hosts[5].pool().and_then(|pool| pool.idle), Some(super::slurm::DEFAULT_IDLE_TIMEOUT));
 }

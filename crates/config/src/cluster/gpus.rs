@@ -3,7 +3,7 @@
 use titan_proto::command::{GPU_LIST_ENV, GPU_RESOURCE};
 use toml::de::DeValue;
 
-use super::{Host, Reach};
+use super::{ConnectionMethod, Host};
 use crate::toml_file::{SectionReader, integer_value};
 
 impl Host {
@@ -22,7 +22,7 @@ impl Host {
         let is_count_known = match &self.reach {
             // Titan requests nothing for a named node, which belongs to an existing Slurm allocation. An exclusive job
             // gets all GPUs of its node, so their number is known only if it is specified.
-            Reach::Slurm(request) => {
+            ConnectionMethod::Slurm(request) => {
                 request.node.is_none() && (!request.is_exclusive() || self.resources.contains_key(GPU_RESOURCE))
             }
             // A pod template may request GPUs itself, so with a template their number is known only if it is specified.

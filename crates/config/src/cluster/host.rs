@@ -9,7 +9,7 @@ use std::path::PathBuf;
 use titan_proto::command::SCRATCH_DIR_ENV;
 
 use super::srun_options::parse_srun_options;
-use super::{Advertise, Host, Reach, Trust, advertise};
+use super::{Advertise, ConnectionMethod, Host, Trust, advertise};
 use crate::ValueError;
 use crate::cluster::destination::Destination;
 use crate::cluster::kubernetes::{self, Pod};
@@ -168,17 +168,17 @@ pub(super) fn read(
     let advertised_address = read_advertise(section);
     let explicit_name = section.parse_with("name", |name| check_name(name).map(|()| name.to_owned()));
     let pool_request = read_pool_request(section);
-    let reach = read_connection_method(section, pool_request.as_ref())?;
+    let connection_method = read_connection_method(section, pool_request.as_ref())?;
     let name = match explicit_name {
         Some(name) => name,
         None if section.has_key("name") => return None,
         None if section.has_key("kubernetes") => kubernetes::NAME.to_owned(),
-        None => default_name(section, &reach)?,
+        None => default_name(section, &connection_method)?,
     };
     let mut env = defaults.env.clone();
     env.extend(overrides.env);
     let setup = overrides.setup.or_else(|| defaults.setup.clone());
-    if trust == Trust::Found && reach == Reach::Local {
+    if trust == Trust::Found && connection_method == ConnectionMethod::Local {
         // Both keys can execute code locally: `setup` is a script, and variables such as `LD_PRELOAD` load files.
         let code_executing_keys = [("env", !env.is_empty()), ("setup", setup.is_some())];
         for (key, _) in code_executing_keys.into_iter().filter(|(_, is_set)| *is_set) {
@@ -191,7 +191,7 @@ pub(super) fn read(
     env.extend(overrides.scratch.or_else(|| defaults.scratch.clone()).map(|dir| (SCRATCH_DIR_ENV.to_owned(), dir)));
     let mut host = Host {
         name,
-        reach,
+        reach: connection_method,
         slots: overrides.slots.or(defaults.slots).map_or(Slots::Cores, Slots::Exactly),
         memory: overrides.memory.or(defaults.memory),
         resources,
@@ -210,7 +210,7 @@ pub(super) fn read(
     Some(match pool_request {
         Some(PoolRequest::Slurm(srun_options, node_count)) => {
             // The `ssh` key of a Slurm pool names the login node from which the nodes are allocated.
-            if let Reach::Ssh { destination, user, port } = host.reach.clone() {
+            if let ConnectionMethod::Ssh { destination, user, port } = host.reach.clone() {
                 host.set_login_node(&Destination { host: destination, user, port });
             }
             srun_options.hosts(&host, node_count)
@@ -287,22 +287,25 @@ fn read_pool_request(section: &mut SectionReader<'_, '_>) -> Option<PoolRequest>
     Some(PoolRequest::Slurm(srun_options, node_count))
 }
 
-fn read_connection_method(section: &mut SectionReader<'_, '_>, pool_request: Option<&PoolRequest>) -> Option<Reach> {
+fn read_connection_method(
+    section: &mut SectionReader<'_, '_>,
+    pool_request: Option<&PoolRequest>,
+) -> Option<ConnectionMethod> {
     let present_keys: Vec<_> = CONNECTION_KEYS.into_iter().filter(|key| section.has_key(key)).collect();
     match present_keys[..] {
         ["ssh"] => read_ssh(section),
         ["local"] => read_local(section),
         ["command"] => read_command(section),
-        ["container"] => section.parse_with("container", parse_container).map(Reach::Command),
+        ["container"] => section.parse_with("container", parse_container).map(ConnectionMethod::Command),
         // Here `ssh` names the login node of a Slurm pool. `pool_request` is `None` if the `slurm` value was invalid.
         ["ssh", "slurm"] => {
-            let reach = read_ssh(section);
-            pool_request.and(reach)
+            let connection_method = read_ssh(section);
+            pool_request.and(connection_method)
         }
         ["slurm" | "kubernetes"] => pool_request.map(|request| match request {
-            PoolRequest::Slurm(srun_options, _) => Reach::Slurm(srun_options.node.clone()),
+            PoolRequest::Slurm(srun_options, _) => ConnectionMethod::Slurm(srun_options.node.clone()),
             // The empty command is a placeholder, which `Pod::hosts` replaces.
-            PoolRequest::Kubernetes(_) => Reach::Command(Vec::new()),
+            PoolRequest::Kubernetes(_) => ConnectionMethod::Command(Vec::new()),
         }),
         [] => {
             let span = section.span();
@@ -321,14 +324,17 @@ fn read_connection_method(section: &mut SectionReader<'_, '_>, pool_request: Opt
     }
 }
 
-fn read_ssh(section: &mut SectionReader<'_, '_>) -> Option<Reach> {
+fn read_ssh(section: &mut SectionReader<'_, '_>) -> Option<ConnectionMethod> {
     let text = section.string("ssh")?;
-    Destination::parse(&text).map(Reach::from).map_err(|error| section.reject_value("ssh", error.to_string(), "")).ok()
+    Destination::parse(&text)
+        .map(ConnectionMethod::from)
+        .map_err(|error| section.reject_value("ssh", error.to_string(), ""))
+        .ok()
 }
 
-fn read_local(section: &mut SectionReader<'_, '_>) -> Option<Reach> {
+fn read_local(section: &mut SectionReader<'_, '_>) -> Option<ConnectionMethod> {
     if section.boolean("local")? {
-        return Some(Reach::Local);
+        return Some(ConnectionMethod::Local);
     }
     section.reject_value("local", "host has no connection method", "set local = true or ssh = \"alias\"");
     None
@@ -360,7 +366,7 @@ fn parse_container(text: &str) -> Result<Vec<String>, ValueError> {
     Ok(args.into_iter().map(str::to_owned).collect())
 }
 
-fn read_command(section: &mut SectionReader<'_, '_>) -> Option<Reach> {
+fn read_command(section: &mut SectionReader<'_, '_>) -> Option<ConnectionMethod> {
     let args = section.command_args("command")?;
     if args.first().is_none_or(|program| program.get_ref().is_empty()) {
         section.reject_value(
@@ -375,18 +381,18 @@ fn read_command(section: &mut SectionReader<'_, '_>) -> Option<Reach> {
             section.errors().add(arg.span(), format!("invalid argument: {error}"), "");
         }
     }
-    Some(Reach::Command(args.into_iter().map(toml::Spanned::into_inner).collect()))
+    Some(ConnectionMethod::Command(args.into_iter().map(toml::Spanned::into_inner).collect()))
 }
 
 /// Derives a name for a host that has no `name` key.
 ///
 /// For an ssh host, this is the destination. For a command, it is the last argument that is not a shell or an option.
-fn default_name(section: &mut SectionReader<'_, '_>, reach: &Reach) -> Option<String> {
-    let name = match reach {
-        Reach::Local | Reach::Deputy(_) => super::LOCAL_NAME,
-        Reach::Slurm(_) => slurm::NAME,
-        Reach::Ssh { destination, .. } => destination,
-        Reach::Command(args) => args.iter().rev().find(|arg| !is_shell_or_option(arg)).or(args.last())?,
+fn default_name(section: &mut SectionReader<'_, '_>, connection_method: &ConnectionMethod) -> Option<String> {
+    let name = match connection_method {
+        ConnectionMethod::Local | ConnectionMethod::Deputy(_) => super::LOCAL_NAME,
+        ConnectionMethod::Slurm(_) => slurm::NAME,
+        ConnectionMethod::Ssh { destination, .. } => destination,
+        ConnectionMethod::Command(args) => args.iter().rev().find(|arg| !is_shell_or_option(arg)).or(args.last())?,
     };
     if check_name(name).is_err() {
         let span = name_span(section);

@@ -76,7 +76,7 @@ pub struct Cluster {
 impl Cluster {
     /// Creates a cluster that consists of the local machine and uses all its cores.
     pub fn local() -> Self {
-        Self { hosts: vec![Host::new(LOCAL_NAME, Reach::Local)], ..Self::default() }
+        Self { hosts: vec![Host::new(LOCAL_NAME, ConnectionMethod::Local)], ..Self::default() }
     }
 
     /// Creates a cluster from ssh destinations of the form `[USER@]HOST[:PORT]`.
@@ -86,7 +86,7 @@ impl Cluster {
     pub fn from_hosts<H: AsRef<str>>(hosts: impl IntoIterator<Item = H>) -> Result<Self, Error> {
         let parse_host = |text: H| {
             let destination = Destination::parse(text.as_ref()).map_err(Error::usage)?;
-            Ok(Host::new(destination.to_string(), Reach::from(destination)))
+            Ok(Host::new(destination.to_string(), ConnectionMethod::from(destination)))
         };
         Ok(Self { hosts: hosts.into_iter().map(parse_host).collect::<Result<_, Error>>()?, ..Self::default() })
     }
@@ -108,7 +108,7 @@ impl Cluster {
 
     /// Returns `true` if every host is the local machine.
     pub fn is_local(&self) -> bool {
-        self.hosts.iter().all(|host| host.reach == Reach::Local)
+        self.hosts.iter().all(|host| host.reach == ConnectionMethod::Local)
     }
 
     /// Alias of [`Cluster::local`].
@@ -145,8 +145,11 @@ impl Cluster {
     pub fn find_twice(&self) -> Option<[&str; 2]> {
         let mut seen: HashMap<(String, Option<u16>), &str> = HashMap::new();
         let destinations = self.hosts.iter().filter_map(|host| match &host.reach {
-            Reach::Ssh { destination, port, .. } => Some((destination.as_str(), *port)),
-            Reach::Local | Reach::Command(_) | Reach::Slurm(_) | Reach::Deputy(_) => None,
+            ConnectionMethod::Ssh { destination, port, .. } => Some((destination.as_str(), *port)),
+            ConnectionMethod::Local
+            | ConnectionMethod::Command(_)
+            | ConnectionMethod::Slurm(_)
+            | ConnectionMethod::Deputy(_) => None,
         });
         for (destination, port) in destinations {
             let normalized_destination = destination.trim_end_matches('.').to_lowercase();
@@ -166,7 +169,7 @@ impl Cluster {
 
     /// Returns each local host's share of the local machine's memory, in bytes. All local hosts get an equal share.
     pub fn local_share_bytes(&self) -> u64 {
-        let local_host_count = self.hosts.iter().filter(|host| host.reach == Reach::Local).count() as u64;
+        let local_host_count = self.hosts.iter().filter(|host| host.reach == ConnectionMethod::Local).count() as u64;
         titan_platform::machine::memory_bytes() / local_host_count.max(1)
     }
 }
@@ -178,7 +181,7 @@ pub struct Host {
     /// Name used in messages and in `--hosts`. Unique within a cluster.
     pub name: String,
     /// The connection method by which Titan reaches the host.
-    pub reach: Reach,
+    pub reach: ConnectionMethod,
     /// Number of concurrent tasks.
     pub slots: Slots,
     /// Total memory that tasks can request, in bytes. Defaults to the amount the agent detects.
@@ -201,10 +204,10 @@ pub struct Host {
 
 impl Host {
     /// Creates a host with the given name and connection method, and default settings.
-    pub fn new(name: impl Into<String>, reach: Reach) -> Self {
+    pub fn new(name: impl Into<String>, connection_method: ConnectionMethod) -> Self {
         Self {
             name: name.into(),
-            reach,
+            reach: connection_method,
             slots: Slots::Cores,
             memory: None,
             resources: BTreeMap::new(),
@@ -219,17 +222,17 @@ impl Host {
     /// Estimates the number of slots before the agent has reported its core count.
     pub fn guessed_slots(&self) -> u32 {
         let cores = match &self.reach {
-            Reach::Local => titan_platform::machine::cores(),
+            ConnectionMethod::Local => titan_platform::machine::cores(),
             _ => self.allocated_cores().unwrap_or(if self.pod().is_some() { 1 } else { ASSUMED_REMOTE_CORES }),
         };
         self.slots.resolve(cores)
     }
 }
 
-/// A connection method: how Titan reaches a host and starts its agent.
+/// How Titan reaches a host and starts its agent.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Reach {
+pub enum ConnectionMethod {
     /// Run the agent on the local machine.
     Local,
     /// Connect over ssh. Unset fields fall back to the user's ssh config.
@@ -250,7 +253,11 @@ pub enum Reach {
     Deputy(u16),
 }
 
-impl From<Destination> for Reach {
+/// Former name of [`ConnectionMethod`].
+#[doc(hidden)]
+pub use ConnectionMethod as Reach;
+
+impl From<Destination> for ConnectionMethod {
     fn from(destination: Destination) -> Self {
         Self::Ssh { destination: destination.host, user: destination.user, port: destination.port }
     }

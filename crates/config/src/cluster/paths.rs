@@ -7,7 +7,7 @@ use std::ops::Range;
 use toml::de::DeTable;
 
 use super::kubernetes::Pod;
-use super::{Cluster, Reach};
+use super::{Cluster, ConnectionMethod};
 use crate::text::printable;
 use crate::toml_file::anchor::Anchor;
 use crate::toml_file::{ConfigError, ErrorCollector, parse_document};
@@ -27,7 +27,7 @@ impl Cluster {
                 host.set_pod(&Pod { template: pod.template.as_ref().map(|path| anchor.resolve(path)), ..pod });
             }
         }
-        for host in self.hosts.iter_mut().filter(|host| host.reach == Reach::Local) {
+        for host in self.hosts.iter_mut().filter(|host| host.reach == ConnectionMethod::Local) {
             if let Some(expanded_path) = host.workdir.as_deref().and_then(|workdir| anchor.expand_tilde(workdir)) {
                 host.workdir = Some(expanded_path);
             }
@@ -45,7 +45,7 @@ impl Cluster {
         let mut missing_dirs = Vec::new();
         for (host_index, host) in self.hosts.iter().enumerate() {
             match &host.workdir {
-                _ if host.reach != Reach::Local => return Ok(()),
+                _ if host.reach != ConnectionMethod::Local => return Ok(()),
                 Some(workdir) if !workdir.is_dir() => missing_dirs.push((host_index, workdir)),
                 _ => {}
             }

@@ -1,7 +1,7 @@
 //! Pools: groups of hosts that Slurm or Kubernetes allocates on demand.
 //!
 //! A Slurm pool's login node and a Kubernetes pool's pod settings are stored in [`Host::env`] for backward
-//! compatibility. A new field in `Host`, or a new variant of the connection method [`Reach`], would break programs that
+//! compatibility. A new field in `Host`, or a new variant of [`ConnectionMethod`], would break programs that
 //! construct or match these types.
 
 use std::collections::BTreeMap;
@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use super::destination::Destination;
 use super::kubernetes::Pod;
-use super::{Host, Reach};
+use super::{ConnectionMethod, Host};
 
 const LOGIN_NODE_ENV_KEY: &str = "TITAN_POOL_LOGIN_NODE";
 const POD_ENV_KEY: &str = "TITAN_POOL_POD";
@@ -28,7 +28,7 @@ impl Host {
     /// Returns the pool that this host belongs to, or `None` if it is not a Slurm node or a Kubernetes pod.
     pub fn pool(&self) -> Option<Pool> {
         match &self.reach {
-            Reach::Slurm(request) => {
+            ConnectionMethod::Slurm(request) => {
                 // A request that names a node refers to an existing allocation, which Titan does not release.
                 Some(Pool { name: request.pool.clone(), idle: request.node.is_none().then_some(request.idle) })
             }
@@ -39,20 +39,26 @@ impl Host {
     /// Returns the ssh login node from which this Slurm node is allocated, if any. The login node is named after the
     /// pool.
     pub fn login_node(&self) -> Option<Self> {
-        let Reach::Slurm(request) = &self.reach else { return None };
-        let reach = Destination::parse(self.env.get(LOGIN_NODE_ENV_KEY)?).ok()?.into();
-        Some(Self { name: request.pool.clone(), reach, env: self.task_env(), workdir: None, ..self.clone() })
+        let ConnectionMethod::Slurm(request) = &self.reach else { return None };
+        let connection_method = Destination::parse(self.env.get(LOGIN_NODE_ENV_KEY)?).ok()?.into();
+        Some(Self {
+            name: request.pool.clone(),
+            reach: connection_method,
+            env: self.task_env(),
+            workdir: None,
+            ..self.clone()
+        })
     }
 
     /// Returns the settings of this host's Kubernetes pod, or `None` if the host is not part of a Kubernetes pool.
     pub fn pod(&self) -> Option<Pod> {
-        let Reach::Command(_) = &self.reach else { return None };
+        let ConnectionMethod::Command(_) = &self.reach else { return None };
         serde_json::from_str(self.env.get(POD_ENV_KEY)?).ok()
     }
 
     /// Returns the number of cores that Titan requests from Slurm or Kubernetes, or `None` if the number is unknown.
     pub fn allocated_cores(&self) -> Option<u32> {
-        if let Reach::Slurm(request) = &self.reach {
+        if let ConnectionMethod::Slurm(request) = &self.reach {
             return request.cores;
         }
         // A pod template may request CPUs itself, so with a template their number is known only if it is specified.
@@ -78,7 +84,7 @@ impl Host {
 
     /// Turns this host into a Kubernetes pod with the given settings.
     pub(super) fn set_pod(&mut self, pod: &Pod) {
-        self.reach = Reach::Command(vec!["kubectl".to_owned()]);
+        self.reach = ConnectionMethod::Command(vec!["kubectl".to_owned()]);
         self.env
             .insert(POD_ENV_KEY.to_owned(), serde_json::to_string(pod).expect("pod settings are always serializable"));
     }

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use titan_proto::command::GPU_RESOURCE;
 
 use super::srun_options::{listed_nodes, parse_gpu_request, parse_srun_options};
-use super::{Host, Reach};
+use super::{ConnectionMethod, Host};
 use crate::units::parse_duration;
 
 /// Default pool name.
@@ -148,7 +148,7 @@ impl AllocationRequest {
                 resources.insert(GPU_RESOURCE.to_owned(), node_gpus);
             }
             resources.extend(base_host.resources.clone());
-            host.reach = Reach::Slurm(node);
+            host.reach = ConnectionMethod::Slurm(node);
             host.resources = resources;
         }
         hosts
@@ -195,7 +195,7 @@ mod tests {
         assert_eq!(options.node.words, expected_args);
         assert_eq!((options.nodes, options.node.cores, options.resources["gpu"]), (Some(4), Some(8), 2));
         assert_eq!(options.node.time, Some((Duration::from_secs(3_600), "-t 1h".to_owned())));
-        let base_host = Host { labels: vec!["big".to_owned()], ..Host::new("night", Reach::Local) };
+        let base_host = Host { labels: vec!["big".to_owned()], ..Host::new("night", ConnectionMethod::Local) };
         let hosts = options.hosts(&base_host, 2);
         assert_eq!(hosts.iter().map(|host| host.name.as_str()).collect::<Vec<_>>(), ["night-1", "night-2"]);
         assert!(hosts.iter().all(|host| host.labels == base_host.labels && host.resources["gpu"] == 2));
@@ -205,10 +205,14 @@ mod tests {
     fn args_per_job(text: &str) -> Vec<String> {
         let options = AllocationRequest::parse(text).unwrap();
         let joined_args = |host: Host| match host.reach {
-            Reach::Slurm(node) => node.words.join(" "),
+            ConnectionMethod::Slurm(node) => node.words.join(" "),
             other => panic!("{other:?}"),
         };
-        options.hosts(&Host::new("a", Reach::Local), options.max_nodes()).into_iter().map(joined_args).collect()
+        options
+            .hosts(&Host::new("a", ConnectionMethod::Local), options.max_nodes())
+            .into_iter()
+            .map(joined_args)
+            .collect()
     }
 
     #[test]
@@ -239,8 +243,9 @@ mod tests {
         let text = "[[host]]\nssh = 'ann@hpc:2222'\nslurm = '-c 2'\nnodes = 2";
         let cluster = crate::cluster::Cluster::parse(text, "c.toml".as_ref(), crate::cluster::Trust::Found).unwrap();
         assert_eq!(cluster.names().collect::<Vec<_>>(), ["hpc-1", "hpc-2"]);
-        let reach = Reach::Ssh { destination: "hpc".to_owned(), user: Some("ann".to_owned()), port: Some(2222) };
-        assert_eq!(cluster.hosts[1].login_node(), Some(Host::new("hpc", reach)));
+        let connection_method =
+            ConnectionMethod::Ssh { destination: "hpc".to_owned(), user: Some("ann".to_owned()), port: Some(2222) };
+        assert_eq!(cluster.hosts[1].login_node(), Some(Host::new("hpc", connection_method)));
     }
 
     #[test]
@@ -288,7 +293,8 @@ mod tests {
     proptest! {
         #[test]
         fn arbitrary_options_do_not_panic(text in "(-[a-zA-Z]{1,2}=?|--[a-z-]{0,9}|[0-9:'\"-]{0,9}| ){0,12}|.*") {
-            let _ = AllocationRequest::parse(&text).map(|options| options.hosts(&Host::new("a", Reach::Local), 2));
+            let base_host = Host::new("a", ConnectionMethod::Local);
+            let _ = AllocationRequest::parse(&text).map(|options| options.hosts(&base_host, 2));
             let _ = time(&text);
         }
     }

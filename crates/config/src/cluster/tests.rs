@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::time::Duration;
 
-use super::{Cluster, Control, Reach, Trust};
+use super::{Cluster, ConnectionMethod, Control, Trust};
 use crate::cluster::slots::Slots;
 use crate::policy::PolicyKind;
 
@@ -36,7 +36,8 @@ fn host_names_default_from_connection_method() {
          [[host]]\nssh = 'gate'\nname = 'my gate'\n",
     );
     assert_eq!(cluster.names().collect::<Vec<_>>(), ["render1", "localhost", "c1", "my gate"]);
-    let ssh = Reach::Ssh { destination: "render1".to_owned(), user: Some("ann".to_owned()), port: Some(2222) };
+    let ssh =
+        ConnectionMethod::Ssh { destination: "render1".to_owned(), user: Some("ann".to_owned()), port: Some(2222) };
     assert_eq!(cluster.hosts[0].reach, ssh);
 }
 

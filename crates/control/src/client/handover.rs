@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 
 use fs_err as fs;
 use titan_config::Error;
-use titan_config::cluster::Reach;
+use titan_config::cluster::ConnectionMethod;
 use titan_config::text::{pluralize, printable};
 use titan_config::units::{human_duration, human_size};
 use titan_engine::run::{EngineOptions, PreparedBatch};
@@ -210,7 +210,8 @@ impl BatchClient {
         specification: &BatchSpecification,
         recovered: &RecoveredState,
     ) -> Result<(), Error> {
-        let mut local_hosts = specification.batch.cluster.hosts.iter().filter(|host| host.reach == Reach::Local);
+        let mut local_hosts =
+            specification.batch.cluster.hosts.iter().filter(|host| host.reach == ConnectionMethod::Local);
         if effective_lease(specification).is_zero()
             || !local_hosts.any(|host| recovered.has_orphaned_attempts_on(&host.name))
         {

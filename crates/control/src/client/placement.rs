@@ -7,7 +7,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use titan_config::Error;
-use titan_config::cluster::{Host, Reach};
+use titan_config::cluster::{ConnectionMethod, Host};
 use titan_config::text::{pluralize, printable};
 
 use crate::membership::NodeId;
@@ -32,7 +32,7 @@ pub enum ReplicaPlacement {
 /// Returns `true` if `host` can keep running without the local machine. A node of a Slurm or Kubernetes pool cannot,
 /// unless it has a login node, because the local machine would hold the node's allocation.
 pub fn can_run_detached(host: &Host) -> bool {
-    host.login_node().is_some() || (host.reach != Reach::Local && host.pool().is_none())
+    host.login_node().is_some() || (host.reach != ConnectionMethod::Local && host.pool().is_none())
 }
 
 /// The result of probing the connections between daemons.

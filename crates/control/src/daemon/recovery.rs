@@ -11,7 +11,7 @@ use std::io::{self, Read, Seek, SeekFrom};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use titan_config::cluster::{Cluster, Host, Reach, StateOptions};
+use titan_config::cluster::{Cluster, ConnectionMethod, Host, StateOptions};
 use titan_config::paths::MIRRORED_FILES_DIR;
 use titan_manager::journal::{BootId, JournalEntry, RecoveredState};
 use titan_proto::id::{AttemptId, BatchId, TaskId};
@@ -208,11 +208,13 @@ fn restore_results(
 fn relocate_batch(batch: Batch, membership: &Membership, work_dir: &Path) -> Batch {
     let mirrored_path = |path: &Path| work_dir.join(MIRRORED_FILES_DIR).join(path.strip_prefix("/").unwrap_or(path));
     let login_nodes_by_host = login_nodes(&batch.cluster);
-    // A Slurm node keeps its `reach`, and uses the daemon of its login node. `Reach::Deputy` connects through the
-    // daemon with the given ID.
+    // A Slurm node keeps its `reach`, and uses the daemon of its login node. `ConnectionMethod::Deputy` connects
+    // through the daemon with the given ID.
     let relocate_host = |host: Host| match login_nodes_by_host.get(&host.name) {
         Some(login_node) => membership.id_for_host(&login_node.name).map(|_| Host { agent: None, ..host }),
-        None => Some(Host { reach: Reach::Deputy(membership.id_for_host(&host.name)?), agent: None, ..host }),
+        None => {
+            Some(Host { reach: ConnectionMethod::Deputy(membership.id_for_host(&host.name)?), agent: None, ..host })
+        }
     };
     let hosts = batch.cluster.hosts.into_iter().filter_map(relocate_host).collect();
     let cluster = Cluster { hosts, state: StateOptions::default(), ..batch.cluster };

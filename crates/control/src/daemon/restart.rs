@@ -6,7 +6,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use titan_config::cluster::{Host, Reach, SshOptions};
+use titan_config::cluster::{ConnectionMethod, Host, SshOptions};
 use titan_system::boxed;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
@@ -52,7 +52,7 @@ async fn restart_unreachable_daemons(
     let membership = daemon.membership()?;
     let cluster = recovery::read_specification(&daemon.directory.base_dir())?.batch.cluster;
     let ssh_hosts: Vec<Host> =
-        daemon_hosts(&cluster).into_iter().filter(|host| matches!(host.reach, Reach::Ssh { .. })).collect();
+        daemon_hosts(&cluster).into_iter().filter(|host| matches!(host.reach, ConnectionMethod::Ssh { .. })).collect();
     // Use only the user and port. The configured keys, configuration files and jump hosts are specific to the machine
     // that started the batch.
     let ssh = SshOptions { user: cluster.ssh.user, port: cluster.ssh.port, ..SshOptions::default() };

@@ -7,7 +7,7 @@ use titan_manager::{HostId, Manager, ManagerEvent, WorkerCapacity, WorkerId};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use titan_config::cluster::{Host, Reach};
+use titan_config::cluster::{ConnectionMethod, Host};
 
 /// An allocation counts as new for this long after its agent joins. If even a new allocation expires too soon for the
 /// waiting tasks, requesting another would not help.
@@ -34,7 +34,7 @@ pub(crate) struct HostDemand {
 struct PoolMember {
     host: HostId,
     name: String,
-    connection_method: Reach,
+    connection_method: ConnectionMethod,
     /// Idle time after which the allocation is released, or `None` to never release it.
     idle_timeout: Option<Duration>,
     /// Number of slots. This is an estimate until the agent has joined.
@@ -256,7 +256,7 @@ mod tests {
 
     fn slurm_pool(node_count: u32) -> (AllocationPools, Vec<watch::Sender<HostDemand>>) {
         let mut allocations = AllocationPools::default();
-        let template = Host::new("slurm", Reach::Local);
+        let template = Host::new("slurm", ConnectionMethod::Local);
         let hosts = AllocationRequest::parse("-c 2").unwrap().hosts(&template, node_count);
         let demands = hosts.iter().zip(0..).map(|(host, id)| allocations.add(HostId(id), host).unwrap()).collect();
         (allocations, demands)

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use titan_config::Error;
 use titan_config::cluster::labels::labels;
-use titan_config::cluster::{Cluster, Host, Reach, Scheduler};
+use titan_config::cluster::{Cluster, ConnectionMethod, Host, Scheduler};
 use titan_config::policy::PolicyKind;
 use titan_launch::LaunchContext;
 use titan_manager::policy::Placement;
@@ -168,7 +168,9 @@ impl<'a> PreparedBatch<'a> {
             demand,
             host: host.clone(),
             memory_limit_bytes: match host.reach {
-                Reach::Local => Some(host.memory.unwrap_or(local_memory_limit_bytes).min(local_memory_limit_bytes)),
+                ConnectionMethod::Local => {
+                    Some(host.memory.unwrap_or(local_memory_limit_bytes).min(local_memory_limit_bytes))
+                }
                 _ => host.memory,
             },
             launcher: transport.launcher(host, &cluster.ssh),

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use titan_config::cluster::{Host, Reach};
+use titan_config::cluster::{ConnectionMethod, Host};
 use titan_config::units::human_duration;
 use titan_manager::{RowError, RowLimitSource, RowLimits, SharedRowLimits};
 use titan_spec::batch::Batch;
@@ -28,7 +28,8 @@ pub(super) fn source(batch: &Batch, tasks: &Arc<CommandTasks>) -> Option<SharedR
 
 /// If every host is a Slurm node with a time limit, returns the longest limit and how the user specified it.
 pub(crate) fn longest_allocation(batch: &Batch) -> Option<(Duration, String)> {
-    let time_limit = |host: &Host| if let Reach::Slurm(node) = &host.reach { node.time.clone() } else { None };
+    let time_limit =
+        |host: &Host| if let ConnectionMethod::Slurm(node) = &host.reach { node.time.clone() } else { None };
     batch.cluster.hosts.iter().map(time_limit).collect::<Option<Vec<_>>>()?.into_iter().max()
 }
 

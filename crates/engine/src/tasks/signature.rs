@@ -5,7 +5,7 @@ use std::ffi::OsStr;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::{Path, PathBuf};
 
-use titan_config::cluster::Reach;
+use titan_config::cluster::ConnectionMethod;
 use titan_config::templates::shell::words::{named_paths, substitute_variables};
 use titan_manager::journal::{SignaturePart, WorkdirKind};
 use titan_project::files::named::NamedPaths;
@@ -79,7 +79,7 @@ impl Signer {
             },
             producers,
             host_variables,
-            has_local_host: batch.cluster.hosts.iter().any(|host| host.reach == Reach::Local),
+            has_local_host: batch.cluster.hosts.iter().any(|host| host.reach == ConnectionMethod::Local),
             root_pattern: path_from_bytes(&escape_glob(path_to_bytes(&batch.root))).to_owned(),
         }
     }

@@ -18,7 +18,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use titan_config::cluster::{Host, Reach};
+use titan_config::cluster::{ConnectionMethod, Host};
 use titan_platform::sync::lock;
 use tokio::time::{Instant, timeout};
 
@@ -114,7 +114,7 @@ pub fn launcher_for(
     host: &Host,
     create_login_launcher: impl FnOnce(&Host) -> Arc<dyn Launcher>,
 ) -> Option<Arc<dyn Launcher>> {
-    let Reach::Slurm(node) = &host.reach else {
+    let ConnectionMethod::Slurm(node) = &host.reach else {
         return host.pod().map(|pod| Arc::new(DurableLauncher::new(host, KubernetesScheduler::new(host, pod))) as _);
     };
     Some(match host.login_node() {

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use titan_config::cluster::{Host, Reach};
+use titan_config::cluster::{ConnectionMethod, Host};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
@@ -34,7 +34,7 @@ pub(super) struct ScriptOutput {
 
 impl SubmitHost {
     pub(super) fn login_node(host: &Host, launcher: Arc<dyn Launcher>) -> Self {
-        debug_assert!(matches!(host.reach, Reach::Ssh { .. }));
+        debug_assert!(matches!(host.reach, ConnectionMethod::Ssh { .. }));
         Self::LoginNode { destination: SshDestination::from_host(host), launcher }
     }
 

@@ -6,7 +6,7 @@ use std::ops::Deref;
 use std::path::PathBuf;
 use std::process::Stdio;
 
-use titan_config::cluster::{Host, Reach, SshOptions, destination};
+use titan_config::cluster::{ConnectionMethod, Host, SshOptions, destination};
 use titan_config::templates::shell::{quote_for_message, quote_path_for_message};
 
 use super::master;
@@ -55,7 +55,7 @@ impl Deref for SshDestination {
 impl SshDestination {
     /// Returns the destination of `host`, which must be an ssh host.
     pub fn from_host(host: &Host) -> Self {
-        let Reach::Ssh { destination, user, port } = &host.reach else {
+        let ConnectionMethod::Ssh { destination, user, port } = &host.reach else {
             unreachable!("only hosts that are reached by ssh have an ssh launcher")
         };
         Self(destination::Destination { host: destination.clone(), user: user.clone(), port: *port })

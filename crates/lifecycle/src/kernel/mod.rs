@@ -6,7 +6,7 @@ use std::path::Path;
 
 use kernels::KernelPlan;
 use titan_config::Error;
-use titan_config::cluster::{Cluster, Host, Reach};
+use titan_config::cluster::{Cluster, ConnectionMethod, Host};
 use titan_config::units::human_size;
 use titan_engine::tasks::kernel_array::needs_video_encoder;
 use titan_engine::video::{ENCODER_PROGRAM, EncoderUnavailable, check_encoder};
@@ -73,7 +73,7 @@ pub fn check_local_memory(plan: &dyn KernelPlan, cluster: &Cluster) -> Result<()
     let required_bytes = plan.task_memory_bytes();
     let local_share_bytes = cluster.local_share_bytes();
     let has_enough_memory = |host: &Host| match host.reach {
-        Reach::Local => {
+        ConnectionMethod::Local => {
             let slots = u64::from(host.slots.resolve(titan_platform::machine::cores()));
             host.memory.unwrap_or(u64::MAX).min(local_share_bytes) / slots >= required_bytes
         }

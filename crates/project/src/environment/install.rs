@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use futures_util::future::{join_all, try_join_all};
 use titan_config::Error;
-use titan_config::cluster::{Host, Reach};
+use titan_config::cluster::{ConnectionMethod, Host};
 use titan_fs::in_use::InUseMarker;
 use titan_launch::LaunchContext;
 use titan_launch::helper::{HelperClient, HelperError, storage_host};
@@ -105,7 +105,7 @@ impl JobEnvironments {
         let is_needed = |host: &&Host| self.0.iter().any(|environment| may_need(host, environment, batch));
         let mut machines: Vec<Machine> = Vec::new();
         for host in batch.cluster.hosts.iter().filter(is_needed) {
-            let name = if let Reach::Slurm(node) = &host.reach { &node.pool } else { &host.name };
+            let name = if let ConnectionMethod::Slurm(node) = &host.reach { &node.pool } else { &host.name };
             match machines.iter_mut().find(|machine| machine.host.name == *name && machine.host.setup == host.setup) {
                 Some(machine) => machine.users.push(host.clone()),
                 None => machines.push(Machine {

@@ -2,7 +2,7 @@
 
 use titan_config::cluster::kubernetes::NAME;
 use titan_config::cluster::slots::Jobs;
-use titan_config::cluster::{Host, Reach};
+use titan_config::cluster::{ConnectionMethod, Host};
 use titan_config::text::printable;
 use titan_config::toml_file::anchor::Anchor;
 use titan_config::{parse_partial_pod, parse_pod};
@@ -22,8 +22,8 @@ pub(super) fn pod_hosts(
     let anchor = Anchor { base_dir: &environment.current_dir, home: environment.home.as_deref() };
     // The template's path is relative to the current directory, and may start with `~/`.
     pod_spec.template = pod_spec.template.map(|template| anchor.resolve(&template));
-    // Each pod's host is a copy of this one, with the `Reach::Local` placeholder replaced by the pod.
-    let base_host = with_slots(Host::new(NAME, Reach::Local), None, jobs);
+    // Each pod's host is a copy of this one, with the `ConnectionMethod::Local` placeholder replaced by the pod.
+    let base_host = with_slots(Host::new(NAME, ConnectionMethod::Local), None, jobs);
     Ok(pod_spec.hosts(&base_host))
 }
 

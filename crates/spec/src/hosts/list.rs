@@ -8,7 +8,7 @@ use std::collections::HashSet;
 
 use titan_config::cluster::destination::{Destination, DestinationError};
 use titan_config::cluster::slots::{Jobs, MAX_SLOTS};
-use titan_config::cluster::{Host, LOCAL_NAME, Reach};
+use titan_config::cluster::{ConnectionMethod, Host, LOCAL_NAME};
 use titan_config::ranges;
 use titan_config::suggest::closest_match;
 use titan_config::text::shorten;
@@ -132,8 +132,8 @@ pub(super) fn resolve(
 fn resolve_host(text: &str, file: Option<&ClusterFile>) -> Result<Host, HostError> {
     let find_in_file = |name: &str| file.and_then(|file| file.cluster.find_host(name));
     if text == LOCAL_HOST_SHORTHAND {
-        let configured_host = find_in_file(LOCAL_NAME).filter(|host| host.reach == Reach::Local);
-        return Ok(configured_host.cloned().unwrap_or_else(|| Host::new(LOCAL_NAME, Reach::Local)));
+        let configured_host = find_in_file(LOCAL_NAME).filter(|host| host.reach == ConnectionMethod::Local);
+        return Ok(configured_host.cloned().unwrap_or_else(|| Host::new(LOCAL_NAME, ConnectionMethod::Local)));
     }
     if let Some(configured_host) = find_in_file(text) {
         return Ok(configured_host.clone());
@@ -149,7 +149,7 @@ fn resolve_host(text: &str, file: Option<&ClusterFile>) -> Result<Host, HostErro
         return Err(unknown_host_error(destination.as_ref().map_or(text, |destination| &destination.host), file));
     }
     let destination = destination.map_err(HostListError::from)?;
-    Ok(Host::new(destination.to_string(), Reach::from(destination)))
+    Ok(Host::new(destination.to_string(), ConnectionMethod::from(destination)))
 }
 
 /// Overrides the user and port of a host from the cluster file with those in `destination`.
@@ -158,7 +158,7 @@ fn with_user_and_port(
     destination: &Destination,
     file: &ClusterFile,
 ) -> Result<Host, HostError> {
-    let Reach::Ssh { user, port, .. } = &mut configured_host.reach else {
+    let ConnectionMethod::Ssh { user, port, .. } = &mut configured_host.reach else {
         return Err(HostError::NotSsh { name: shorten(&destination.host), file: file.display_path.clone() });
     };
     *user = destination.user.clone().or(user.take());

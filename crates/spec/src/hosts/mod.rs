@@ -15,7 +15,7 @@ use std::env;
 use std::path::PathBuf;
 
 use titan_config::cluster::slots::{Jobs, Slots};
-use titan_config::cluster::{Cluster, Host, LOCAL_NAME, Reach, SleepPolicy};
+use titan_config::cluster::{Cluster, ConnectionMethod, Host, LOCAL_NAME, SleepPolicy};
 use titan_config::text::{pluralize, printable};
 
 use crate::batch::{Batch, ClusterFileOrigin, StoredHostRequest};
@@ -168,7 +168,9 @@ impl HostRequest {
         }
         // Like `srun`, run tasks in the current directory by default, because the nodes of a Slurm cluster share a file
         // system. This does not apply to a remote Slurm cluster that is reached through an SSH login node.
-        for host in hosts.iter_mut().filter(|host| matches!(host.reach, Reach::Slurm(_)) && host.login_node().is_none())
+        for host in hosts
+            .iter_mut()
+            .filter(|host| matches!(host.reach, ConnectionMethod::Slurm(_)) && host.login_node().is_none())
         {
             host.workdir.get_or_insert_with(|| environment.current_dir.clone());
         }
@@ -250,7 +252,7 @@ fn with_slots(host: Host, explicit_slots: Option<u32>, jobs: Option<Jobs>) -> Ho
 
 /// Returns the local agents: a single agent that uses all cores, or `count` agents that divide the cores evenly.
 fn build_local_agents(count: Option<u32>, jobs: Option<Jobs>, cores: u32) -> Vec<Host> {
-    let agent = |name: String, slots: Slots| Host { slots, ..Host::new(name, Reach::Local) };
+    let agent = |name: String, slots: Slots| Host { slots, ..Host::new(name, ConnectionMethod::Local) };
     let Some(count) = count else {
         return vec![agent(LOCAL_NAME.to_owned(), jobs.map_or(Slots::Cores, Slots::Jobs))];
     };

@@ -3,7 +3,7 @@
 use titan_config::Diagnostic;
 use titan_config::cluster::labels::labels;
 use titan_config::cluster::slots::Slots;
-use titan_config::cluster::{Cluster, Host, Reach};
+use titan_config::cluster::{Cluster, ConnectionMethod, Host};
 use titan_config::text::pluralize;
 use titan_config::units::human_size;
 use titan_manager::{ResourceRequest, WorkerCapacity};
@@ -28,7 +28,7 @@ impl StaticHostInfo {
 
     /// `local_host_memory_bytes` is the share of the local machine's memory that each local host gets.
     fn new(host: &Host, local_host_memory_bytes: u64) -> Self {
-        let is_local = host.reach == Reach::Local;
+        let is_local = host.reach == ConnectionMethod::Local;
         let cores = if is_local { titan_platform::machine::cores() } else { u32::MAX };
         let memory_bytes = host.memory.into_iter().chain(host.pod_memory_bytes()).min().unwrap_or(u64::MAX);
         let target_triple = if is_local { titan_platform::machine::target() } else { String::new() };

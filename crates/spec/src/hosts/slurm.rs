@@ -5,7 +5,7 @@ use std::process::{Command, Stdio};
 
 use titan_config::cluster::slots::Jobs;
 use titan_config::cluster::slurm::{AllocationRequest, NAME};
-use titan_config::cluster::{Host, Reach};
+use titan_config::cluster::{ConnectionMethod, Host};
 use titan_config::parse_srun_options;
 use titan_config::text::printable;
 
@@ -15,8 +15,8 @@ use super::{HostError, with_slots};
 /// `srun_args` is `None`.
 pub(super) fn node_hosts(srun_args: Option<&str>, jobs: Option<Jobs>) -> Result<Vec<Host>, HostError> {
     let options = parse_srun_options(srun_args.unwrap_or_default())?;
-    // Each node's host is a copy of this one, with the `Reach::Local` placeholder replaced by the Slurm node.
-    let base_host = with_slots(Host::new(NAME, Reach::Local), None, jobs);
+    // Each node's host is a copy of this one, with the Slurm node instead of `ConnectionMethod::Local`.
+    let base_host = with_slots(Host::new(NAME, ConnectionMethod::Local), None, jobs);
     match (srun_args, env::var("SLURM_JOB_NODELIST")) {
         (None, Ok(node_list)) => Ok(expand_node_list(&node_list)?
             .into_iter()
@@ -30,7 +30,7 @@ pub(super) fn node_hosts(srun_args: Option<&str>, jobs: Option<Jobs>) -> Result<
 /// Returns the host for one node of the current allocation.
 fn host_for_allocated_node(options: &AllocationRequest, base_host: &Host, node_name: String) -> Host {
     let mut host = options.hosts(&Host { name: node_name.clone(), ..base_host.clone() }, 1).remove(0);
-    if let Reach::Slurm(slurm_node) = &mut host.reach {
+    if let ConnectionMethod::Slurm(slurm_node) = &mut host.reach {
         slurm_node.node = Some(node_name);
     }
     host

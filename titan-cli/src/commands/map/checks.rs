@@ -4,7 +4,7 @@ use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 
-use titan_config::cluster::{Cluster, Reach};
+use titan_config::cluster::{Cluster, ConnectionMethod};
 use titan_config::text::printable;
 use titan_lifecycle::logs::results;
 use titan_platform::programs::program_exists;
@@ -94,7 +94,7 @@ fn bash_function_var(function_name: &[u8]) -> Vec<u8> {
 /// Rejects a command that is a local shell function, if the cluster has a remote host and `env` does not copy the
 /// function.
 pub(super) fn check_shell_function(cluster: &Cluster, command: &[Vec<u8>], env: &[EnvVar]) -> Result<(), CliError> {
-    let remote_host = cluster.hosts.iter().find(|host| host.reach != Reach::Local);
+    let remote_host = cluster.hosts.iter().find(|host| host.reach != ConnectionMethod::Local);
     let (Some(host), Some(program)) = (remote_host, command.first()) else { return Ok(()) };
     let function_var = bash_function_var(program);
     let is_exported_function = !program.contains(&0) && std::env::var_os(OsStr::from_bytes(&function_var)).is_some();

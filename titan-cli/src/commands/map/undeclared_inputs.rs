@@ -8,7 +8,7 @@ use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
-use titan_config::cluster::Reach;
+use titan_config::cluster::ConnectionMethod;
 use titan_config::text::printable;
 use titan_config::values::combine::ValueRow;
 use titan_engine::tasks::command::task_files;
@@ -26,8 +26,13 @@ pub(super) fn check(
     command: &[Vec<u8>],
     first_values: Option<&ValueRow>,
 ) -> Result<(), CliError> {
-    let remote_host_names: Vec<&str> =
-        batch.cluster.hosts.iter().filter(|host| host.reach != Reach::Local).map(|host| host.name.as_str()).collect();
+    let remote_host_names: Vec<&str> = batch
+        .cluster
+        .hosts
+        .iter()
+        .filter(|host| host.reach != ConnectionMethod::Local)
+        .map(|host| host.name.as_str())
+        .collect();
     let files = match first_values {
         Some(values) if !remote_host_names.is_empty() => {
             task_files(job, values, /* task number */ 1, /* runs_in_scratch */ true)

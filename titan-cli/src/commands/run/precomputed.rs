@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use kernels::KernelPlan;
 use titan_agent::PRECOMPUTED_VARIABLE;
-use titan_config::cluster::{Cluster, Host, Reach};
+use titan_config::cluster::{Cluster, ConnectionMethod, Host};
 
 /// Name of the file in the batch's directory.
 const FILE_NAME: &str = "precomputed";
@@ -20,7 +20,7 @@ impl PrecomputedFile {
     /// Returns `None` if there is nothing to share or the write fails. Agents then compute the data themselves.
     #[expect(clippy::needless_pass_by_value, reason = "frees the plan's copy of the data")]
     pub(super) fn share(plan: Box<dyn KernelPlan>, batch_dir: &Path, cluster: &mut Cluster) -> Option<Self> {
-        let is_local = |host: &Host| matches!(host.reach, Reach::Local);
+        let is_local = |host: &Host| matches!(host.reach, ConnectionMethod::Local);
         if !cluster.hosts.iter().any(is_local) {
             return None;
         }

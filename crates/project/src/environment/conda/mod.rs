@@ -27,7 +27,7 @@ pub use request::CondaRequest;
 pub(super) use request::{files, is_conda_environment_file};
 use target::CondaTarget;
 use titan_config::Error;
-use titan_config::cluster::{Host, Reach};
+use titan_config::cluster::{ConnectionMethod, Host};
 use titan_config::text::{pluralize, printable, shorten};
 use titan_config::units::human_size;
 use titan_launch::helper::{HelperClient, HelperError};
@@ -129,7 +129,7 @@ impl<'a> CondaInstaller<'a> {
         send(helper, &[&micromamba], &report).await?;
 
         // On this machine, the packages must go through the user's own micromamba, with all of its settings.
-        let is_local = matches!(host.reach, Reach::Local);
+        let is_local = matches!(host.reach, ConnectionMethod::Local);
         let packages = solution.packages.iter().map(|package| package.for_host(!is_local)).collect();
         let download_request = HelperRequest::DownloadConda { micromamba: micromamba.description.blob, packages };
         let HelperReply::MissingBlobs(missing) = helper.request(&download_request, STEP_TIMEOUT).await? else {

@@ -52,7 +52,7 @@ pub(super) use external::changed_packages;
 pub use local_venv::LocalVenv;
 use target::PythonTarget;
 use titan_config::Error;
-use titan_config::cluster::{Host, Reach};
+use titan_config::cluster::{ConnectionMethod, Host};
 use titan_launch::helper::{HelperClient, HelperError};
 use titan_proto::files::BlobId;
 use titan_proto::helper::{EnvironmentLinks, HelperReply, HelperRequest, Python};
@@ -150,7 +150,8 @@ impl<'a> VenvInstaller<'a> {
             "{}: installing the packages of {file_names} for Python {python_version}",
             host.name
         ));
-        let can_use_host_uv = has_uv && (!resolution.refers_to_local_files || matches!(host.reach, Reach::Local));
+        let can_use_host_uv =
+            has_uv && (!resolution.refers_to_local_files || matches!(host.reach, ConnectionMethod::Local));
         if !can_use_host_uv || !try_install_with_host_uv(helper, &resolution.pylock).await? {
             self.unpack(helper, host, artifacts.packed_wheels().await?).await?;
         }
