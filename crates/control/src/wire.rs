@@ -111,7 +111,7 @@ mod tests {
     #[tokio::test]
     async fn oversized_frame_is_neither_sent_nor_received() {
         let mut bytes = Vec::new();
-        assert!(send(&mut bytes, &"x".repeat(MAX_FRAME_BYTES as usize)).await.is_err());
+        assert!(send(&mut bytes, &"x".repeat(MAX_FRAME_BYTES)).await.is_err());
         assert!(bytes.is_empty());
         assert_eq!(receive_error_kind(&(MAX_FRAME_BYTES + 1).to_le_bytes()).await, io::ErrorKind::InvalidData);
         assert_eq!(receive_error_kind(&MAX_FRAME_BYTES.to_le_bytes()).await, io::ErrorKind::UnexpectedEof);

@@ -54,7 +54,7 @@ impl RunSummary<'_> {
     }
 
     pub fn jobs(&self) -> JobList {
-        JobList::new(self.naming, &self.totals.final_job_counts, &self.totals.counters, &|_| Vec::new())
+        JobList::new(self.naming, &self.totals.final_job_counts, &self.totals.counters, &|_| None)
     }
 
     /// Returns the summary as one line of JSON.

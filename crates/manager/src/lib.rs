@@ -87,7 +87,7 @@ pub use event::{
 };
 pub use explanation::Explanation;
 pub use join::{KeyColumn, KeyJoin, KeyJoins, KeyedRows};
-pub use manager::{LeaseWait, Manager, ReplicaView, WorkerView};
+pub use manager::{DependencyWait, LeaseWait, Manager, ReplicaView, WorkerView};
 pub use row_limits::{MemoryRaise, RowError, RowLimitSource, RowLimits, SharedRowLimits};
 pub use saved_state::SavedState;
 pub use status::{TaskCounts, TaskLifecycle};

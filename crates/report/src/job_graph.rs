@@ -3,6 +3,7 @@
 use maud::{Markup, html};
 use titan_config::text::{display_width, printable, truncate_to_width};
 use titan_proto::id::JobId;
+use titan_spec::batch::Job;
 use titan_store::history::BatchHistory;
 use titan_store::job_progress::{JobList, JobProgress, JobState};
 
@@ -33,7 +34,10 @@ pub(super) fn pipeline_section(history: &BatchHistory, jobs: &JobList) -> Markup
         let [reused, failed, cancelled, running, waiting] =
             [job.reused, counts.failed, counts.cancelled, counts.running, counts.waiting()]
                 .map(|count| if count == 0 { "–".to_owned() } else { count.to_string() });
-        let (name, waits_for) = (printable(&job.name), job.describe_awaited_jobs());
+        let (name, mut waits_for) = (printable(&job.name), job.describe_awaited_jobs());
+        if (1..counts.waiting()).contains(&job.blocked) {
+            waits_for += &format!(" ({} of {waiting})", job.blocked);
+        }
         row(TABLE_COLUMNS, &[&name, &job.fraction(), &reused, &failed, &cancelled, &running, &waiting, &waits_for])
     };
     html! { section {
@@ -61,7 +65,7 @@ struct Column {
 /// `jobs` must have all jobs of the batch.
 fn graph(history: &BatchHistory, jobs: &[JobProgress]) -> Markup {
     let dependencies = |job: &JobProgress| {
-        let upstream_jobs = history.job(JobId(job.job)).map(|job| job.upstream_jobs()).unwrap_or_default();
+        let upstream_jobs = history.job(JobId(job.job)).map(Job::upstream_jobs).unwrap_or_default();
         upstream_jobs.into_iter().map(|upstream| upstream.0 as usize).collect()
     };
     let layout = Layout::new(&jobs.iter().map(dependencies).collect::<Vec<_>>());

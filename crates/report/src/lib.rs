@@ -118,7 +118,9 @@ impl ReportSource<'_> {
             if let Ok(index) = progress.jobs.listed.binary_search_by_key(&job.job, |published| published.job)
                 && job.counts.pending() > 0
             {
-                job.waits_for = std::mem::take(&mut progress.jobs.listed[index].waits_for);
+                let published = &mut progress.jobs.listed[index];
+                job.waits_for = std::mem::take(&mut published.waits_for);
+                job.blocked = published.blocked.min(job.counts.pending());
             }
         }
         for logged in workers {

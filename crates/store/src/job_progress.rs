@@ -5,8 +5,8 @@ use std::fmt::Write as _;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use titan_config::text::{display_width, pad_to_width, pluralize, printable, truncate_to_width};
-use titan_manager::TaskCounts;
 use titan_manager::journal::BatchCounters;
+use titan_manager::{DependencyWait, TaskCounts};
 use titan_proto::id::JobId;
 
 use crate::naming::TaskNaming;
@@ -30,6 +30,8 @@ pub struct JobProgress {
     pub reused: u64,
     /// The names of the first few unfinished jobs for which tasks wait.
     pub waits_for: Vec<String>,
+    /// Number of tasks that wait for these jobs.
+    pub blocked: u64,
 }
 
 /// The one state that best describes a job.
@@ -106,16 +108,16 @@ impl JobProgress {
                 let _ = write!(text, ", {count} {label}");
             }
         }
-        match counts.waiting() {
-            0 => return text,
+        let waiting_count = counts.waiting();
+        if waiting_count > 0 {
             // One task stands for all rows until they are known.
-            _ if counts.is_growing => text.push_str(", waiting"),
-            count => text.push_str(&format!(", {count} waiting")),
+            text += &if counts.is_growing { ", waiting".to_owned() } else { format!(", {waiting_count} waiting") };
         }
-        if !self.waits_for.is_empty() {
-            let _ = write!(text, " for {}", self.describe_awaited_jobs());
+        match self.blocked {
+            0 => text,
+            count if count == waiting_count => format!("{text} for {}", self.describe_awaited_jobs()),
+            count => format!("{text} ({count} for {})", self.describe_awaited_jobs()),
         }
-        text
     }
 
     /// Lists the first few of [`Self::waits_for`].
@@ -131,7 +133,7 @@ impl JobProgress {
             "job": self.job, "name": self.name, "total": counts.total, "growing": counts.is_growing,
             "pending": counts.pending(), "scheduled": counts.scheduled, "running": counts.running,
             "completed": counts.completed, "failed": counts.failed, "cancelled": counts.cancelled,
-            "reused": self.reused, "waits_for": self.waits_for,
+            "reused": self.reused, "waits_for": self.waits_for, "blocked": self.blocked,
         })
     }
 }
@@ -142,7 +144,7 @@ impl JobList {
         naming: &TaskNaming,
         counts: &[TaskCounts],
         counters: &BatchCounters,
-        awaited_jobs: &dyn Fn(JobId) -> Vec<JobId>,
+        dependency_wait: &dyn Fn(JobId) -> Option<DependencyWait>,
     ) -> Self {
         let jobs = counts.iter().zip(0..).map(|(&counts, job)| JobProgress {
             job,
@@ -155,7 +157,10 @@ impl JobList {
         let name = |job: JobId| naming.job_name(job).to_owned();
         for progress in &mut list.listed {
             progress.name = name(JobId(progress.job));
-            progress.waits_for = awaited_jobs(JobId(progress.job)).into_iter().map(name).collect();
+            if let Some(wait) = dependency_wait(JobId(progress.job)) {
+                progress.waits_for = wait.jobs.into_iter().map(name).collect();
+                progress.blocked = wait.task_count;
+            }
         }
         list
     }
@@ -230,15 +235,27 @@ mod tests {
             }
             std::cmp::Ordering::Greater => TaskCounts { total: 4, ..TaskCounts::default() },
         };
-        let awaited_jobs = |job: JobId| Vec::from_iter((job.0 > position).then(|| JobId(job.0 - 1)));
-        JobList::new(&naming, &(0..job_count).map(counts).collect::<Vec<_>>(), &BatchCounters::default(), &awaited_jobs)
+        let wait = |job: JobId| {
+            let task_count = if job.0 == position + 1 { 1 } else { 4 };
+            (job.0 > position).then(|| DependencyWait {
+                jobs: [JobId(job.0 - 1)].into(),
+                task_count,
+                is_per_task: true,
+            })
+        };
+        JobList::new(&naming, &(0..job_count).map(counts).collect::<Vec<_>>(), &BatchCounters::default(), &wait)
     }
 
     #[test]
-    fn each_job_has_a_line_that_says_what_it_waits_for() {
+    fn line_of_each_job_names_what_it_waits_for() {
         assert_eq!(
-            chain(3, 1).lines(),
-            ["  step0  4/4 done", "  step1  2/4 done, 1 failed, 1 running", "  step2  0/4 done, 4 waiting for step1"]
+            chain(4, 1).lines(),
+            [
+                "  step0  4/4 done",
+                "  step1  2/4 done, 1 failed, 1 running",
+                "  step2  0/4 done, 4 waiting (1 for step1)",
+                "  step3  0/4 done, 4 waiting for step2"
+            ]
         );
         assert_eq!(chain(1, 0).lines(), [] as [&str; 0]);
     }
@@ -251,7 +268,7 @@ mod tests {
             list.lines_with(3, &|_| String::new()),
             [
                 "  step4000                2/4 done, 1 failed, 1 running",
-                "  step4001                0/4 done, 4 waiting for step4000",
+                "  step4001                0/4 done, 4 waiting (1 for step4000)",
                 "  4998 more jobs  16000/19992 done, 3992 waiting"
             ]
         );

@@ -256,6 +256,7 @@ impl Trial {
             assert_eq!(job["reused"], count_reused(&roles), "{name} in {phase:?}: {object}");
             let waits_for = if phase == Running && roles.contains(&AfterBlocked) { json!(["sim"]) } else { json!([]) };
             assert_eq!(job["waits_for"], waits_for, "{name} in {phase:?}: {object}");
+            assert_eq!(job["blocked"], items(&waits_for).count(), "{name} in {phase:?}: {object}");
         }
         // The tasks that a job log lets a batch skip have not run on its hosts.
         if !self.example.args.0.contains("--joblog") {

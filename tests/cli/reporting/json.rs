@@ -245,6 +245,7 @@ fn schema_defines_exactly_the_expected_objects() {
             "hosts.gpu",
             "hosts.host",
             "hosts.reach",
+            "job",
             "map.task",
             "message",
             "output",

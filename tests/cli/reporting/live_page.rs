@@ -254,3 +254,33 @@ fn task_details_show_output_as_terminal_would() {
     let details = &LiveServer::start(&env).get_json("content?task=1")["fragments"]["task-details"];
     assert!(details.as_str().unwrap().contains(">step 2\ndone</pre>"), "{details}");
 }
+
+#[test]
+fn graph_of_jobs_follows_the_batch() {
+    /// Evaluates to the name and state of each job in the graph, from left to right.
+    const DRAWN_JOBS: &str = "[...document.querySelectorAll('.graph .job')]
+        .sort((a, b) => a.getBoundingClientRect().right - b.getBoundingClientRect().left)
+        .map(job => job.querySelector('.name').textContent + ' ' + job.classList[1]).join(', ')";
+    let Some(_permit) = browser::acquire_permit() else { return };
+    let env = TestEnv::new();
+    let script = env.write("block.sh", env.blocking_script());
+    let job = |name: &str, after: &str, shell: &str| {
+        format!("[[job]]\nname = '{name}'\nafter = [{after}]\nshell = '{shell}'\n")
+    };
+    let blocks = format!("sh {}", script.display());
+    env.write(
+        "b.toml",
+        job("last", "'first', 'slow'", "false") + &job("slow", "'first'", &blocks) + &job("first", "", "true"),
+    );
+    env.run_titan("batch --only first b.toml").assert_exit_code(0);
+    let batch = spawn_titan(&env, "$titan batch --reuse b.toml");
+    wait_for_status(&env, "the batch runs", |status| status["tasks"]["running"] == 1);
+
+    let mut page = LivePage::open(&env);
+    page.browser.wait_for_condition(&format!("{DRAWN_JOBS} === 'first reused, slow running, last waiting'"));
+    page.wait_for_text("pipeline", "last: 0/1 done, 1 waiting for slow");
+    env.unblock_tasks();
+    page.browser.wait_for_condition(&format!("{DRAWN_JOBS} === 'first reused, slow done, last failed'"));
+    assert_eq!(page.browser.console_errors(), [""; 0]);
+    batch.wait().assert_exit_code(1);
+}

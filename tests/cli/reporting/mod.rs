@@ -1,5 +1,6 @@
 //! Tests of what titan shows about a batch: output, progress, status, logs, JSON and reports.
 
+mod dot;
 mod export_columns;
 
 #[cfg(target_os = "linux")]

@@ -25,6 +25,8 @@ const REFRESH_RATE_HZ: u8 = 10;
 const RESERVED_LINES: usize = 6;
 /// Maximum width of the name of the batch, and of a host.
 const MAX_NAME_COLUMNS: usize = 24;
+const MAX_BAR_COLUMNS: u16 = 30;
+const MIN_TERMINAL_LINES: u16 = 4;
 const JOB_BAR_COLUMNS: u64 = 10;
 
 pub(crate) struct BarRenderer {
@@ -46,20 +48,22 @@ pub(crate) struct BarRenderer {
 
 impl BarRenderer {
     pub(crate) fn new(title: &str, preview_area: Option<PreviewArea>) -> Self {
-        Self { preview_area, ..Self::with_target(stderr_target(), terminal_height(), title) }
+        Self { preview_area, ..Self::with_target(stderr_target(), Term::stderr().size(), title) }
     }
 
-    fn with_target(target: ProgressDrawTarget, terminal_line_count: usize, title: &str) -> Self {
+    fn with_target(target: ProgressDrawTarget, (line_count, column_count): (u16, u16), title: &str) -> Self {
         let multi_progress = MultiProgress::with_draw_target(target);
-        let style =
-            ProgressStyle::with_template("{prefix} {bar:30.cyan/blue} {wide_msg}").expect("the template is valid");
+        // Leave most of a narrow terminal to the status line.
+        let bar_columns = (column_count / 4).min(MAX_BAR_COLUMNS);
+        let template = format!("{{prefix}} {{bar:{bar_columns}.cyan/blue}} {{wide_msg}}");
+        let style = ProgressStyle::with_template(&template).expect("the template is valid");
         let total_bar = ProgressBar::hidden().with_style(style.progress_chars("━╸─")).with_prefix(format_name(title));
         Self {
             multi_progress,
             total_bar,
             lines: Vec::new(),
             // Reserve one line for the total bar and one for the cursor.
-            max_lines: terminal_line_count.saturating_sub(2).max(1),
+            max_lines: usize::from(line_count.max(MIN_TERMINAL_LINES) - 2),
             preview: None,
             preview_area: None,
             started_at: Instant::now(),
@@ -205,7 +209,7 @@ fn format_name(name: &str) -> String {
     truncate_to_width(&printable(name), MAX_NAME_COLUMNS)
 }
 
-/// Draws the fraction of a job's tasks that have finished, in the color of its state.
+/// Draws the fraction of a job's tasks that have completed or failed, in the color of its state.
 fn format_job_bar(job: &JobProgress) -> String {
     let style = Style::new().for_stderr();
     let finished_style = match job.state() {
@@ -214,9 +218,9 @@ fn format_job_bar(job: &JobProgress) -> String {
         JobState::Reused | JobState::Cancelled => style.clone().dim(),
         JobState::Running | JobState::Waiting | JobState::Failed => style.clone().cyan(),
     };
+    let finished_count = job.counts.completed + job.counts.failed;
     // A job without tasks has finished.
-    let finished_columns =
-        (JOB_BAR_COLUMNS * job.counts.finished()).checked_div(job.counts.total).unwrap_or(JOB_BAR_COLUMNS);
+    let finished_columns = (JOB_BAR_COLUMNS * finished_count).checked_div(job.counts.total).unwrap_or(JOB_BAR_COLUMNS);
     let finished = "━".repeat(finished_columns as usize);
     let rest = "─".repeat(JOB_BAR_COLUMNS.saturating_sub(finished_columns) as usize);
     format!("{}{}  ", finished_style.apply_to(finished), style.blue().apply_to(rest))
@@ -261,11 +265,6 @@ pub(super) fn available_preview_area(host_count: usize) -> Option<PreviewArea> {
     PreviewArea::detect(size.ws_col.into(), available_lines as u32, |name| std::env::var(name).unwrap_or_default())
 }
 
-/// Returns the height of the terminal in lines, but at least 4. Returns 24 if the height is unknown.
-fn terminal_height() -> usize {
-    rustix::termios::tcgetwinsize(std::io::stderr()).map_or(24, |size| usize::from(size.ws_row.max(4)))
-}
-
 #[cfg(test)]
 mod tests {
     use indicatif::{InMemoryTerm, TermLike};
@@ -288,7 +287,7 @@ mod tests {
         let tally = BatchTally::new((0..host_count).map(|index| format!("host{index}")));
         let terminal = Box::new(BarTerminal::new(term.clone()));
         let target = ProgressDrawTarget::term_like_with_hz(terminal, /* refresh_rate */ u8::MAX);
-        let mut renderer = BarRenderer::with_target(target, usize::from(term.height()), "mandelbrot");
+        let mut renderer = BarRenderer::with_target(target, (term.height(), term.width()), "mandelbrot");
         renderer.started_at = Instant::now().checked_sub(FIRST_DRAW_DELAY).unwrap();
         let counts = TaskCounts { total: 16, completed: 4, running: 2, ..TaskCounts::default() };
         let hosts = tally.hosts.iter().map(|host| HostSnapshot { name: host.name.clone(), ..HostSnapshot::default() });

@@ -50,6 +50,6 @@ impl ManagerView<'_> {
         for attempt in self.unfinished_leader_attempts() {
             counts[attempt.task.job.0 as usize].add(TaskLifecycle::Running);
         }
-        JobList::new(naming, &counts, &self.totals.counters, &|job| self.manager.awaited_jobs(job))
+        JobList::new(naming, &counts, &self.totals.counters, &|job| self.manager.dependency_wait(job))
     }
 }

@@ -57,7 +57,7 @@ use crate::state::shutdown::ShutdownState;
 use crate::state::workers::WorkerTable;
 pub use hold::LeaseWait;
 use loss::WorkerLoss;
-pub use view::{ReplicaView, WorkerView};
+pub use view::{DependencyWait, ReplicaView, WorkerView};
 
 /// The state machine that decides which worker runs which task. Its state changes only through [`Manager::handle`].
 #[derive(Debug, Default)]

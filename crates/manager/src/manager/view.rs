@@ -44,6 +44,17 @@ pub struct WorkerView {
     pub is_quarantined: bool,
 }
 
+/// The tasks of a job that wait for other jobs.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct DependencyWait {
+    /// The first few of those jobs: one more than a message names.
+    pub jobs: BTreeSet<JobId>,
+    /// Number of tasks that wait.
+    pub task_count: u64,
+    /// Whether each task waits only for the corresponding tasks.
+    pub is_per_task: bool,
+}
+
 /// A snapshot of a service replica's state, for display.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ReplicaView {
@@ -241,57 +252,41 @@ impl Manager {
         blocked_hosts.take(MAX_LISTED_ITEMS).collect()
     }
 
-    /// Returns the unfinished jobs for which a job's PENDING tasks wait, and whether they wait only for the
-    /// corresponding tasks. Lists one job more than a message names.
-    fn dependency_wait(&self, id: JobId) -> (Vec<JobId>, bool) {
+    /// Returns the jobs for which some of a job's tasks wait, or `None` if no task does.
+    pub fn dependency_wait(&self, id: JobId) -> Option<DependencyWait> {
         let job = &self.jobs[id];
-        let awaited = |dependencies: &[JobDependency], is_per_task: bool| -> Vec<JobId> {
-            let upstream_jobs = dependencies
-                .iter()
-                .filter(|dependency| dependency.is_per_task == is_per_task)
-                .map(|dependency| dependency.job);
+        let wait = |dependencies: &[JobDependency], is_per_task: bool| {
+            let matching = dependencies.iter().filter(|dependency| dependency.is_per_task == is_per_task);
             let is_awaited = |upstream: &JobId| !self.jobs[*upstream].is_finished() && !self.services.is_up(*upstream);
-            upstream_jobs.filter(is_awaited).take(MAX_LISTED_ITEMS + 1).collect()
-        };
-        if job.pending_count == 0 {
-            return (Vec::new(), false);
-        }
-        if job.gate == DependencyGate::Waiting {
-            // Skip the leading dependencies, which are known to be satisfied.
-            let entire_jobs = awaited(&job.spec.dependencies[job.satisfied_prefix_len..], /* is_per_task */ false);
-            if !entire_jobs.is_empty() {
-                return (entire_jobs, false);
+            let jobs: BTreeSet<JobId> =
+                matching.map(|dependency| dependency.job).filter(is_awaited).take(MAX_LISTED_ITEMS + 1).collect();
+            if jobs.is_empty() {
+                return None;
             }
-        }
-        (awaited(&job.spec.dependencies, /* is_per_task */ true), true)
+            // The other PENDING tasks wait for a slot, or for their retry.
+            let delayed_count = self.retries.delayed().iter().filter(|(_, task)| task.job == id).count() as u64;
+            let task_count = u64::from(job.pending_count).saturating_sub(self.queue.len_of(id) + delayed_count);
+            (task_count > 0).then_some(DependencyWait { jobs, task_count, is_per_task })
+        };
+        // The leading dependencies are known to be satisfied.
+        let unchecked_dependencies = &job.spec.dependencies[job.satisfied_prefix_len..];
+        wait(unchecked_dependencies, /* is_per_task */ false).or_else(|| wait(&job.spec.dependencies, true))
     }
 
-    /// Returns the first few unfinished jobs for which a job's PENDING tasks wait.
-    pub fn awaited_jobs(&self, job: JobId) -> Vec<JobId> {
-        let mut jobs = self.dependency_wait(job).0;
-        // A job can depend on another one in several ways.
-        jobs.sort_unstable();
-        jobs.dedup();
-        jobs
-    }
-
-    /// Describes [`Self::awaited_jobs`] for the first jobs that wait.
+    /// Describes the [`Self::dependency_wait`] of the first jobs that have one.
     pub fn dependency_wait_reasons(&self) -> Vec<String> {
         let mut reasons = Vec::new();
         for (id, job) in self.jobs.possibly_unfinished().take(MAX_SCANNED_JOBS) {
-            let (awaited_jobs, is_per_task) = self.dependency_wait(id);
-            if awaited_jobs.is_empty() {
-                continue;
-            }
+            let Some(wait) = self.dependency_wait(id) else { continue };
             if reasons.len() == MAX_WAIT_REASONS {
                 reasons.push("more jobs are waiting for dependencies".to_owned());
                 break;
             }
-            let mut names: Vec<&str> = awaited_jobs.iter().map(|job| self.jobs[*job].spec.name.as_str()).collect();
+            let mut names: Vec<&str> = wait.jobs.iter().map(|job| self.jobs[*job].spec.name.as_str()).collect();
             if let Some(unlisted_name) = names.get_mut(MAX_LISTED_ITEMS) {
                 *unlisted_name = "others";
             }
-            let part = if is_per_task { "the corresponding tasks of " } else { "" };
+            let part = if wait.is_per_task { "the corresponding tasks of " } else { "" };
             reasons.push(format!("{} is waiting for {part}{}", job.spec.name, names.join(", ")));
         }
         reasons

@@ -197,6 +197,12 @@ impl TaskQueue {
         });
     }
 
+    /// Returns the number of a job's tasks in the queue.
+    pub(crate) fn len_of(&self, job: JobId) -> u64 {
+        let key = |index| self.requeued_key(TaskId { job, index });
+        self.fresh.get(&job).map_or(0, FreshTasks::len) + self.requeued.range(key(0)..=key(u32::MAX)).count() as u64
+    }
+
     /// Adds a single fresh task, which may be out of order.
     pub(crate) fn add(&mut self, task: TaskId) {
         self.update_fresh(task.job, |fresh| fresh.scattered.extend([task.index]));

@@ -92,7 +92,7 @@ impl BatchHistory {
             retries: self.counters.retry_count(),
             reused: self.counters.reused_count(),
             // Only a manager knows what a job waits for.
-            jobs: JobList::new(&self.naming, &job_counts, &self.counters, &|_| Vec::new()),
+            jobs: JobList::new(&self.naming, &job_counts, &self.counters, &|_| None),
             elapsed_seconds: self.elapsed_ms() as f64 / 1e3,
             workers,
             wait_reasons: pause_notice.into_iter().chain(feed_notice).map(Into::into).collect(),

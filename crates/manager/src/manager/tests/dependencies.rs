@@ -141,7 +141,6 @@ fn wait_reasons_name_unmet_dependencies() {
         harness.manager.dependency_wait_reasons(),
         ["second is waiting for first", "third is waiting for the corresponding tasks of first"]
     );
-    assert_eq!([0, 1, 2].map(|job| harness.manager.awaited_jobs(JobId(job))), [vec![], vec![JOB_0], vec![JOB_0]]);
     harness.complete(WORKER_1, attempt(1)).complete(WORKER_1, attempt(2));
     assert_eq!(harness.manager.dependency_wait_reasons(), [] as [&str; 0]);
 }
@@ -180,4 +179,19 @@ fn failure_tolerant_dependency_does_not_override_strict_one() {
     harness.submit_all(jobs).join(WORKER_1, SlotCount(1)).fail(WORKER_1, attempt(1), "no");
     assert_eq!(harness.assignments(), []);
     assert_eq!(harness.completion(), Some(BatchCompletion { failed: 1, cancelled: 4, ..DONE_DEFAULTS }));
+}
+
+#[test]
+fn tasks_that_only_lack_a_slot_do_not_wait_for_their_dependency() {
+    let mut harness = ManagerHarness::new();
+    let request = ResourceRequest { memory_bytes: 1, ..ResourceRequest::default() };
+    let first = JobSpec { priority: 1, request: request.clone(), ..test_job(TaskCount(3)) };
+    let second = JobSpec { dependencies: vec![after_matching_task(JOB_0)], request, ..test_job(TaskCount(3)) };
+    harness.submit(first).submit(second).join(WORKER_1, SlotCount(1));
+    for (finished_attempt, task_count) in [(1, 3), (2, 2), (3, 1)] {
+        let wait = DependencyWait { jobs: [JOB_0].into(), task_count, is_per_task: true };
+        assert_eq!([JOB_0, JOB_1].map(|job| harness.manager.dependency_wait(job)), [None, Some(wait)]);
+        harness.complete(WORKER_1, attempt(finished_attempt));
+    }
+    assert_eq!(harness.manager.dependency_wait(JOB_1), None);
 }
