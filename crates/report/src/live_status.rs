@@ -18,7 +18,7 @@ pub(super) fn progress_section(source: &ReportSource<'_>, progress: &BatchProgre
         p.controls {
             // A bar for an unknown total would be animated, which costs the browser a tenth of a core.
             @if let Some(total) = progress.final_total() { progress max=(total.max(1)) value=(finished_count) {} }
-            @if let Some(time_left) = progress.describe_time_left().filter(|_| is_running) { span { (time_left) } }
+            @if is_running && let Some(time_left) = progress.describe_time_left() { span { (time_left) } }
         }
         @for transfer in progress.describe_transfers() { p.note { (transfer) } }
         @for reason in &progress.wait_reasons { p.note { (printable(&reason.to_string())) } }

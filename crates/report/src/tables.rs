@@ -81,7 +81,7 @@ fn failure_group(source: &ReportSource<'_>, group: &FailureGroup) -> Markup {
             @if group.tasks.len() > tasks.len() { ", …" }
         } "\n"
         @if let Some(tail) = stderr_tail { pre { (printable_lines(&tail)) } "\n" }
-        @if let Some(command) = rerun_command(history, &tasks[0]).filter(|_| !group.is_cancelled()) {
+        @if !group.is_cancelled() && let Some(command) = rerun_command(history, &tasks[0]) {
             p { "To rerun " @if is_single { "this task" } @else { "one of these tasks" } ": " code { (printable_lines(&command)) } } "\n"
         }
     } }

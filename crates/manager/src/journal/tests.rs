@@ -110,7 +110,8 @@ proptest! {
         journal.flush().unwrap();
         disk.simulate_power_loss(|unsynced| {
             let length = unsynced.len();
-            for position in corruptions.iter().filter(|_| length > 0) {
+            let corruptions = if length > 0 { &corruptions[..] } else { &[] };
+            for position in corruptions {
                 unsynced[position.index(length)] ^= 0x55;
             }
         });
