@@ -60,7 +60,7 @@ impl SignalListener {
         receiver
     }
 
-    /// Like [`Self::into_shutdown_receiver`], but a signal cancels the batch for good, and so does a closed stdout.
+    /// Like [`Self::into_shutdown_receiver`], but a signal cancels the batch permanently, and so does a closed stdout.
     pub(crate) fn into_cancelling_receiver(mut self) -> Result<ShutdownReceiver, Error> {
         let (closed_sender, stdout_closed) = oneshot::channel::<()>();
         thread::Builder::new().name("stdout".to_owned()).spawn(move || {

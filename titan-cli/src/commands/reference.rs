@@ -66,7 +66,8 @@ fn visible_subcommands(command: &Command) -> impl Iterator<Item = &Command> {
 
 /// Returns the options that are identical in two or more commands. Options under clap's default headings are excluded.
 ///
-/// Of several options with one name, only the first is shared. The others stay with their commands, which tells them apart.
+/// Of several options with one name, only the first is shared. The others stay with their commands, which
+/// distinguishes them.
 fn find_shared_options(sections: &[CommandSection]) -> Vec<&OptionRow> {
     let mut shared_options: Vec<&OptionRow> = Vec::new();
     for row in sections.iter().filter(|section| section.parent_name.is_none()).flat_map(|section| &section.rows) {

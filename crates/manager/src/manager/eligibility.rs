@@ -1,4 +1,4 @@
-//! Tells the scheduler which tasks may start, and which workers they may use.
+//! Decides for the scheduler which tasks may start, and which workers they may use.
 
 use titan_proto::id::TaskId;
 
