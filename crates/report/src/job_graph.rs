@@ -25,8 +25,8 @@ const NODE_HEIGHT: f64 = 54.0;
 const NODE_PADDING: f64 = 9.0;
 const COLUMN_GAP: f64 = 40.0;
 const ARROW_LENGTH: f64 = 7.0;
-/// A graph that is wider than the page shrinks to this fraction of its size, and then scrolls.
-const MIN_SCALE: f64 = 0.75;
+/// A graph shrinks to fit the page, unless it is wider than this. It then scrolls.
+const MAX_FITTED_WIDTH: f64 = 1_600.0;
 
 pub(super) fn pipeline_section(history: &BatchHistory, jobs: &JobList) -> Markup {
     let job_row = |job: &JobProgress| {
@@ -84,8 +84,8 @@ fn graph(history: &BatchHistory, jobs: &[JobProgress]) -> Markup {
     }
     let width = left - COLUMN_GAP + 2.0;
     html! {
-        svg.graph viewBox={ "0 0 " (width) " " (layout.height) } role="img" aria-label="The dependencies between the jobs"
-            style={ "min-width: " ((width * MIN_SCALE).round()) "px; max-width: " (width) "px" } {
+        svg.graph.fitted[width <= MAX_FITTED_WIDTH] width=(width) height=(layout.height)
+            viewBox={ "0 0 " (width) " " (layout.height) } role="img" aria-label="The dependencies between the jobs" {
             path.edges d=(edge_path(&layout, &columns, jobs.len())) {} "\n"
             @for (job, point) in jobs.iter().zip(&layout.points) {
                 @let column = columns[point.column];
