@@ -28,6 +28,8 @@ const MAX_NAME_COLUMNS: usize = 24;
 const MAX_BAR_COLUMNS: u16 = 30;
 const MIN_TERMINAL_LINES: u16 = 4;
 const JOB_BAR_COLUMNS: u64 = 10;
+/// The jobs have no bars if their names leave less than this, because the bars would displace their counts.
+const MIN_COLUMNS_BESIDE_JOB_NAME: usize = 70;
 
 pub(crate) struct BarRenderer {
     multi_progress: MultiProgress,
@@ -36,6 +38,7 @@ pub(crate) struct BarRenderer {
     lines: Vec<ProgressBar>,
     /// Maximum number of these lines that fit in the terminal.
     max_lines: usize,
+    column_count: usize,
     /// The preview image and the lines that show it above the bars. `None` until the first patch arrives.
     preview: Option<(PreviewCanvas, Vec<ProgressBar>)>,
     preview_area: Option<PreviewArea>,
@@ -64,6 +67,7 @@ impl BarRenderer {
             lines: Vec::new(),
             // Reserve one line for the total bar and one for the cursor.
             max_lines: usize::from(line_count.max(MIN_TERMINAL_LINES) - 2),
+            column_count: column_count.into(),
             preview: None,
             preview_area: None,
             started_at: Instant::now(),
@@ -172,7 +176,10 @@ impl Renderer for BarRenderer {
         self.total_bar.set_message(status_line.clone());
         // The hosts can claim half of the lines, and get any that the jobs leave.
         let max_job_lines = self.max_lines - hosts.len().min(self.max_lines.div_ceil(2));
-        let mut lines = jobs.lines_with(max_job_lines, &format_job_bar);
+        let name_width = jobs.listed.iter().map(|job| display_width(&job.name)).max().unwrap_or(0);
+        let has_bars = name_width.min(MAX_NAME_COLUMNS) + MIN_COLUMNS_BESIDE_JOB_NAME <= self.column_count;
+        let mut lines =
+            jobs.lines_with(max_job_lines, &|job| if has_bars { format_job_bar(job) } else { String::new() });
         lines.extend(format_host_lines(hosts, self.max_lines - lines.len()));
         self.set_lines(lines);
         self.restore();
@@ -275,7 +282,7 @@ mod tests {
     use crate::progress::status_line::format_status_line;
     use titan_engine::tally::BatchTally;
 
-    const TERMINAL_COLUMNS: u16 = 70;
+    const TERMINAL_COLUMNS: u16 = 80;
 
     fn render(job_count: u32, host_count: usize, terminal_line_count: u16) -> String {
         let term = InMemoryTerm::new(terminal_line_count, TERMINAL_COLUMNS);
