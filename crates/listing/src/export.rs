@@ -14,8 +14,8 @@ use crate::csv::{self, FormulaHandling};
 /// The columns before those of the values.
 const LEADING_COLUMNS: &str =
     "job,task,label,state,attempts,attempt,host,exit,signal,reason,ended,seconds,cpu_seconds,max_rss,outputs";
-/// The last columns, so that released columns keep their places.
-const TRAILING_COLUMNS: [&str; 2] = ["id", "is_reused"];
+/// The last column, so that released columns keep their places.
+const ID_COLUMN: &str = "id";
 /// The prefix for a column of the input table whose name another column has.
 const COLLISION_PREFIX: &str = "table_";
 
@@ -122,7 +122,8 @@ impl<'a> CsvTable<'a> {
             exported.host.map(str::to_owned),
             format_integer(exported.exit),
             format_integer(exported.signal),
-            exported.reason.map(str::to_owned),
+            // A further column would move either the values or the id.
+            task.remark().map(String::from),
             exported.ended,
             format_seconds(exported.seconds),
             format_seconds(exported.cpu_seconds),
@@ -134,8 +135,7 @@ impl<'a> CsvTable<'a> {
         let cells = leading_cells.iter().map(|cell| cell.as_deref().unwrap_or_default().as_bytes());
         let cells = cells.chain([&outputs[..]]).chain(values.iter().map(AsRef::as_ref));
         let named_cells = self.named_columns.iter().map(|(position, _)| &*values[*position]);
-        let trailing_cells = [exported.id.as_str(), if exported.reused { "true" } else { "false" }].map(str::as_bytes);
-        csv::write_row(table, cells.chain(named_cells).chain(trailing_cells), self.formulas);
+        csv::write_row(table, cells.chain(named_cells).chain([exported.id.as_bytes()]), self.formulas);
     }
 }
 
@@ -144,11 +144,7 @@ impl RowFormat for CsvTable<'_> {
         let mut names = standard_column_names(self.value_count);
         names.extend(self.named_columns.iter().map(|(_, name)| name.clone()));
         let mut header = Vec::new();
-        csv::write_row(
-            &mut header,
-            names.iter().map(String::as_bytes).chain(TRAILING_COLUMNS.map(str::as_bytes)),
-            self.formulas,
-        );
+        csv::write_row(&mut header, names.iter().map(String::as_bytes).chain([ID_COLUMN.as_bytes()]), self.formulas);
         header
     }
 
@@ -175,7 +171,7 @@ fn name_columns(header: &[Vec<u8>], value_count: usize) -> Vec<(usize, String)> 
         let row_number = position / header.len() + 1;
         columns.push((position, if row_number == 1 { name.into_owned() } else { format!("{name}_{row_number}") }));
     }
-    let mut used_names = BTreeSet::from(TRAILING_COLUMNS.map(str::to_owned));
+    let mut used_names = BTreeSet::from([ID_COLUMN.to_owned()]);
     used_names.extend(standard_column_names(value_count));
     // Reserve all free names first, so that a prefixed name cannot displace one of them.
     let mut collisions = Vec::new();

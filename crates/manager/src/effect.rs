@@ -18,7 +18,7 @@ use crate::explanation::Explanation;
 use crate::id::{HostId, WorkerId};
 use crate::row_limits::MemoryRaise;
 use crate::saved_state::{AttemptInfo, SavedState};
-use crate::status::TaskLifecycle;
+use crate::status::{TaskCounts, TaskLifecycle};
 
 /// An action for the driver to perform.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -396,4 +396,14 @@ pub struct BatchCompletion {
     pub completed: u64,
     pub failed: u64,
     pub cancelled: u64,
+}
+
+impl BatchCompletion {
+    /// Marks the totals of jobs as final if the batch was not stopped early. Rows that are still unread then belong to
+    /// a job whose dependency has failed.
+    pub fn settle_totals(&self, job_counts: &mut [TaskCounts]) {
+        for counts in job_counts {
+            counts.is_growing &= !self.reason.is_done();
+        }
+    }
 }

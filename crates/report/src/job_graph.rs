@@ -1,19 +1,18 @@
 //! Renders the jobs of a pipeline: a graph of their dependencies, colored by state, and a table of their counts.
 
 use maud::{Markup, html};
-use titan_config::text::{display_width, printable, truncate_to_width};
+use titan_config::text::{display_width, printable};
 use titan_proto::id::JobId;
 use titan_spec::batch::Job;
 use titan_store::history::BatchHistory;
 use titan_store::job_progress::{JobList, JobProgress, JobState};
 
 use super::graph_layout::Layout;
-use super::tables::{row, table};
+use super::tables::table;
 
 /// A larger graph is unreadable.
 const MAX_DRAWN_JOBS: usize = 100;
 const MAX_TABLE_ROWS: usize = 20;
-const MAX_NAME_COLUMNS: usize = 24;
 const TABLE_COLUMNS: &[&str] = &["job", "done", "reused", "failed", "cancelled", "running", "waiting", "waits for"];
 /// The parts of a job's bar, from left to right.
 const BAR_STATES: [JobState; 6] =
@@ -38,7 +37,8 @@ pub(super) fn pipeline_section(history: &BatchHistory, jobs: &JobList) -> Markup
         if (1..counts.waiting()).contains(&job.blocked) {
             waits_for += &format!(" ({} of {waiting})", job.blocked);
         }
-        row(TABLE_COLUMNS, &[&name, &job.fraction(), &reused, &failed, &cancelled, &running, &waiting, &waits_for])
+        let cells = [name, job.fraction(), reused, failed, cancelled, running, waiting, waits_for];
+        html! { tr { @for cell in cells { td { (cell) } } } "\n" }
     };
     html! { section {
         h2 { "Jobs" } "\n"
@@ -51,7 +51,7 @@ pub(super) fn pipeline_section(history: &BatchHistory, jobs: &JobList) -> Markup
                 code { "titan batch --dry-run --dot" } "."
             }
         }
-        (table(TABLE_COLUMNS, &html! { @for job in jobs.rows(MAX_TABLE_ROWS) { (job_row(&job)) } }))
+        div.scroll { (table(TABLE_COLUMNS, &html! { @for job in jobs.rows(MAX_TABLE_ROWS) { (job_row(&job)) } })) }
     } }
 }
 
@@ -73,7 +73,7 @@ fn graph(history: &BatchHistory, jobs: &[JobProgress]) -> Markup {
     for (job, point) in jobs.iter().zip(&layout.points) {
         // Leave room for the final count, so that the graph keeps its shape while the batch runs.
         let widest_caption = format!("{0}/{0} done", job.counts.total);
-        let text_width = display_width(&label(job)).max(widest_caption.len()) as f64 * CHAR_WIDTH;
+        let text_width = display_width(&job.short_name()).max(widest_caption.len()) as f64 * CHAR_WIDTH;
         columns[point.column].width = columns[point.column].width.max((text_width + 2.0 * NODE_PADDING).ceil());
     }
     // Leave room for the borders of the outer nodes.
@@ -130,12 +130,8 @@ fn node(job: &JobProgress, width: f64) -> Markup {
     html! { g class={ "job " (job.state().name()) } {
         title { (printable(&job.name)) ": " (job.fraction()) " " (job.details()) }
         rect.box width=(width) height=(NODE_HEIGHT) rx="5" {}
-        text.name x=(NODE_PADDING) y="18" { (label(job)) }
+        text.name x=(NODE_PADDING) y="18" { (job.short_name()) }
         text x=(NODE_PADDING) y="35" { (job.fraction()) " done" }
         @for (state, left, width) in parts { rect class=(state.name()) x=(left) y="42" width=(width) height="5" {} }
     } }
-}
-
-fn label(job: &JobProgress) -> String {
-    truncate_to_width(&printable(&job.name), MAX_NAME_COLUMNS)
 }

@@ -120,10 +120,11 @@ fn status_line(ReportSource { view, history, .. }: &ReportSource<'_>, progress: 
     let cancelled_suffix =
         if progress.cancelled > 0 { format!(", {} CANCELLED", progress.cancelled) } else { String::new() };
     let reused_suffix = if progress.reused > 0 { format!(" ({} reused)", progress.reused) } else { String::new() };
+    let retried_suffix = if progress.retries > 0 { format!(", {} retried", progress.retries) } else { String::new() };
     let completed = progress.completed;
     let failed = progress.failed;
     format!(
-        "{state_text}: {completed} of {total} tasks COMPLETED{reused_suffix}, {failed} FAILED{cancelled_suffix}. Started {started_at}; elapsed time {elapsed}{runs_suffix}."
+        "{state_text}: {completed} of {total} tasks COMPLETED{reused_suffix}, {failed} FAILED{cancelled_suffix}{retried_suffix}. Started {started_at}; elapsed time {elapsed}{runs_suffix}."
     )
 }
 

@@ -4,7 +4,7 @@ use std::fmt::Write as _;
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
-use titan_config::text::{display_width, pad_to_width, pluralize, printable, truncate_to_width};
+use titan_config::text::{display_width, pad_to_width, pluralize, printable};
 use titan_manager::journal::BatchCounters;
 use titan_manager::{DependencyWait, TaskCounts};
 use titan_proto::id::JobId;
@@ -17,8 +17,8 @@ const MAX_LISTED_JOBS: usize = 1_000;
 const MAX_LINES: usize = 15;
 /// Maximum number of jobs that a line names as awaited.
 const MAX_NAMED_JOBS: usize = 3;
-/// Maximum width of a job's name.
-const MAX_NAME_COLUMNS: usize = 24;
+/// A longer name of a job is shortened.
+const MAX_NAME_CHARS: usize = 31;
 
 /// The tasks of one job, or of several jobs together.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -86,6 +86,15 @@ impl JobProgress {
         } else {
             JobState::Done
         }
+    }
+
+    /// Returns the printable name. A long one loses its middle, because related jobs differ at either end.
+    pub fn short_name(&self) -> String {
+        let mut chars: Vec<char> = printable(&self.name).chars().collect();
+        if chars.len() > MAX_NAME_CHARS {
+            chars.splice(MAX_NAME_CHARS / 2..chars.len() - MAX_NAME_CHARS / 2, ['…']);
+        }
+        chars.into_iter().collect()
     }
 
     /// Returns the completed and the total tasks, as in `3/8`.
@@ -197,11 +206,10 @@ impl JobList {
     /// Formats [`Self::rows`] as aligned lines. `bar` returns what stands between a job's name and its counts.
     pub fn lines_with(&self, max_lines: usize, bar: &dyn Fn(&JobProgress) -> String) -> Vec<String> {
         let rows = self.rows(max_lines.min(MAX_LINES));
-        let name = |job: &JobProgress| truncate_to_width(&printable(&job.name), MAX_NAME_COLUMNS);
-        let name_width = rows.iter().map(|job| display_width(&name(job))).max().unwrap_or(0);
+        let name_width = rows.iter().map(|job| display_width(&job.short_name())).max().unwrap_or(0);
         let fraction_width = rows.iter().map(|job| job.fraction().len()).max().unwrap_or(0);
         let line = |job: &JobProgress| {
-            let name = pad_to_width(&name(job), name_width);
+            let name = pad_to_width(&job.short_name(), name_width);
             format!("  {name}  {}{:>fraction_width$} {}", bar(job), job.fraction(), job.details())
         };
         rows.iter().map(line).collect()
@@ -258,6 +266,12 @@ mod tests {
             ]
         );
         assert_eq!(chain(1, 0).lines(), [] as [&str; 0]);
+    }
+
+    #[test]
+    fn long_name_keeps_both_ends() {
+        let job = JobProgress { name: format!("call-{}-step-2", "é".repeat(50)), ..JobProgress::default() };
+        assert_eq!(job.short_name(), "call-éééééééééé…éééééééé-step-2");
     }
 
     #[test]

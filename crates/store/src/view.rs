@@ -18,6 +18,7 @@ use super::journal::JOURNAL_FILE;
 use super::lock::LockHolder;
 use super::owner::BatchOwner;
 use super::progress::BatchProgress;
+use super::specification::reject_legacy;
 use super::task_count;
 use super::transfer_progress::HandoverUploadFile;
 
@@ -115,7 +116,9 @@ impl BatchView {
     }
 
     fn from_journal(batch: &StoredBatch, holder: Option<LockHolder>) -> Result<Self, Error> {
-        let mut reader = HistoryReader::new(&batch.path, None);
+        // Only the ids of running tasks depend on the specification.
+        let specification = holder.as_ref().and_then(|_| batch.specification(&reject_legacy).ok());
+        let mut reader = HistoryReader::new(&batch.path, specification.map(|specification| specification.batch));
         catch_up(&mut reader, holder.as_ref())?;
         let view = Self::from_history(batch, holder, &reader.history);
         Ok(Self { damage: reader.damage, ..view })

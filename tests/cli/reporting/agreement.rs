@@ -114,7 +114,7 @@ const DAG: Example = Example {
     tasks: &[
         ("build", Completes, &[]),
         ("sim:1", Completes, &["x=ok", "y=7"]),
-        ("sim:2", Fails, &["x=bad <b>", "y=7"]),
+        ("sim:2", Fails, &["x='bad <b>'", "y=7"]),
         ("sim:3", Blocks, &["x=block", "y=7"]),
         ("plot:1", Completes, &["n=10"]),
         ("plot:2", AfterFailed, &["n=20"]),
@@ -129,7 +129,7 @@ const RERUN: Example = Example {
     tasks: &[
         ("build", Reused, &[]),
         ("sim:1", Reused, &["x=ok", "y=7"]),
-        ("sim:2", Fails, &["x=bad <b>", "y=7"]),
+        ("sim:2", Fails, &["x='bad <b>'", "y=7"]),
         ("sim:3", Blocks, &["x=block", "y=7"]),
         ("plot:1", Completes, &["n=10"]),
         ("plot:2", AfterFailed, &["n=20"]),
@@ -349,7 +349,7 @@ impl Trial {
         );
         assert_eq!(page.matches("<td>reused from ").count(), expected_ids.len());
         let csv = self.read("export").stdout_text();
-        assert_eq!(csv.lines().filter(|line| line.ends_with(",true")).count(), expected_ids.len(), "{csv}");
+        assert_eq!(csv.lines().filter(|line| line.contains(",reused from ")).count(), expected_ids.len(), "{csv}");
         for task in self.read("tasks --json").json_lines() {
             let is_reused = expected_ids.contains(&task["id"].as_str().unwrap());
             assert_eq!(task["reused"], is_reused, "{task}");
@@ -460,9 +460,9 @@ fn count_reused(roles: &[TaskRole]) -> usize {
     roles.iter().filter(|role| **role == Reused).count()
 }
 
-/// Removes the names of the columns from values.
+/// Removes the names of the columns from values, and their quotes.
 fn bare(values: &[&'static str]) -> Vec<&'static str> {
-    values.iter().map(|value| value.rsplit('=').next().unwrap()).collect()
+    values.iter().map(|value| value.rsplit('=').next().unwrap().trim_matches('\'')).collect()
 }
 
 fn items(array: &Value) -> impl Iterator<Item = &Value> {
@@ -615,6 +615,17 @@ fn records_agree_on_batches_that_continue_a_job_log() {
         .assert_stderr_contains("3 tasks that the job log lists as failed");
     trial.check_task_logs(Finished);
     trial.check_tables(Finished);
+}
+
+#[test]
+fn finished_batch_has_a_total_although_rows_were_never_read() {
+    let env = TestEnv::new();
+    let fan_out = "array = { part = { glob = 'parts/*', from = 'a' } }";
+    env.write("b.toml", format!("[[job]]\nname = 'a'\nshell = 'false'\noutputs = ['parts/*']\n[[job]]\nname = 'b'\n{fan_out}\nshell = 'echo {{part}}'"));
+    let summary = env.run_titan("batch --json b.toml").assert_exit_code(1).single_json_object();
+    let status = env.run_titan("status --json").single_json_object();
+    assert_eq!((&status["tasks"]["final_total"], &status["jobs"]), (&json!(2), &summary["jobs"]));
+    assert_eq!(status["jobs"][1]["growing"], false);
 }
 
 #[test]

@@ -18,7 +18,7 @@ fn export_table(table: &str, options: &str) -> Vec<String> {
 fn named_columns_come_between_values_and_id() {
     assert_eq!(
         export_table(",\"dose, mg\",=sum\n0,5,7\n", ""),
-        ["values,values_2,values_3,\"dose, mg\",'=sum,id,is_reused", "0,5,7,5,7,1,false"]
+        ["values,values_2,values_3,\"dose, mg\",'=sum,id", "0,5,7,5,7,1"]
     );
 }
 
@@ -27,16 +27,13 @@ fn only_colliding_names_get_prefix() {
     assert_eq!(
         export_table("id,state,table_id,values_2\na,b,c,d\n", ""),
         [
-            "values,values_2,values_3,values_4,table_table_id,table_state,table_id,table_values_2,id,is_reused",
-            "a,b,c,d,a,b,c,d,1,false"
+            "values,values_2,values_3,values_4,table_table_id,table_state,table_id,table_values_2,id",
+            "a,b,c,d,a,b,c,d,1"
         ]
     );
 }
 
 #[test]
 fn further_rows_of_task_get_numbered_columns() {
-    assert_eq!(
-        export_table("x\na\nb\nc\n", "-N 2"),
-        ["values,values_2,x,x_2,id,is_reused", "a,b,a,b,1,false", "c,,c,,2,false"]
-    );
+    assert_eq!(export_table("x\na\nb\nc\n", "-N 2"), ["values,values_2,x,x_2,id", "a,b,a,b,1", "c,,c,,2"]);
 }

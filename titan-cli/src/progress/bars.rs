@@ -177,7 +177,7 @@ impl Renderer for BarRenderer {
         // The hosts can claim half of the lines, and get any that the jobs leave.
         let max_job_lines = self.max_lines - hosts.len().min(self.max_lines.div_ceil(2));
         let name_width = jobs.listed.iter().map(|job| display_width(&job.name)).max().unwrap_or(0);
-        let has_bars = name_width.min(MAX_NAME_COLUMNS) + MIN_COLUMNS_BESIDE_JOB_NAME <= self.column_count;
+        let has_bars = name_width + MIN_COLUMNS_BESIDE_JOB_NAME <= self.column_count;
         let mut lines =
             jobs.lines_with(max_job_lines, &|job| if has_bars { format_job_bar(job) } else { String::new() });
         lines.extend(format_host_lines(hosts, self.max_lines - lines.len()));

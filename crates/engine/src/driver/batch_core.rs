@@ -394,6 +394,9 @@ impl<'a> BatchCore<'a> {
     /// Returns the report of a run that has ended on this machine.
     pub(super) fn into_report(mut self) -> RunReport {
         self.report.totals.final_job_counts = self.manager.job_counts();
+        if let Some(completion) = self.report.completion {
+            completion.settle_totals(&mut self.report.totals.final_job_counts);
+        }
         let durations =
             self.manager.job_durations().map(|(job, duration)| (job.to_owned(), duration.as_micros() as u64));
         RunReport { job_durations_us: durations.collect(), ..self.report }

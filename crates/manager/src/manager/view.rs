@@ -255,22 +255,22 @@ impl Manager {
     /// Returns the jobs for which some of a job's tasks wait, or `None` if no task does.
     pub fn dependency_wait(&self, id: JobId) -> Option<DependencyWait> {
         let job = &self.jobs[id];
-        let wait = |dependencies: &[JobDependency], is_per_task: bool| {
-            let matching = dependencies.iter().filter(|dependency| dependency.is_per_task == is_per_task);
-            let is_awaited = |upstream: &JobId| !self.jobs[*upstream].is_finished() && !self.services.is_up(*upstream);
-            let jobs: BTreeSet<JobId> =
-                matching.map(|dependency| dependency.job).filter(is_awaited).take(MAX_LISTED_ITEMS + 1).collect();
-            if jobs.is_empty() {
-                return None;
-            }
-            // The other PENDING tasks wait for a slot, or for their retry.
-            let delayed_count = self.retries.delayed().iter().filter(|(_, task)| task.job == id).count() as u64;
-            let task_count = u64::from(job.pending_count).saturating_sub(self.queue.len_of(id) + delayed_count);
-            (task_count > 0).then_some(DependencyWait { jobs, task_count, is_per_task })
+        let is_awaited = |dependency: &&JobDependency| {
+            !self.jobs[dependency.job].is_finished() && !self.services.is_up(dependency.job)
         };
-        // The leading dependencies are known to be satisfied.
-        let unchecked_dependencies = &job.spec.dependencies[job.satisfied_prefix_len..];
-        wait(unchecked_dependencies, /* is_per_task */ false).or_else(|| wait(&job.spec.dependencies, true))
+        let awaited: Vec<&JobDependency> =
+            job.spec.dependencies.iter().filter(is_awaited).take(MAX_LISTED_ITEMS + 1).collect();
+        if awaited.is_empty() {
+            return None;
+        }
+        // The other PENDING tasks wait for a slot, or for their retry.
+        let delayed_count = self.retries.delayed().iter().filter(|(_, task)| task.job == id).count() as u64;
+        let task_count = u64::from(job.pending_count).saturating_sub(self.queue.len_of(id) + delayed_count);
+        (task_count > 0).then(|| DependencyWait {
+            jobs: awaited.iter().map(|dependency| dependency.job).collect(),
+            task_count,
+            is_per_task: awaited.iter().all(|dependency| dependency.is_per_task),
+        })
     }
 
     /// Describes the [`Self::dependency_wait`] of the first jobs that have one.

@@ -22,6 +22,9 @@ impl BatchHistory {
         for task in self.tasks() {
             counts[task.task.job.0 as usize].add(task.state);
         }
+        if let Some(ManagerExit { completion, is_final: true, .. }) = self.exit {
+            completion.settle_totals(&mut counts);
+        }
         counts
     }
 

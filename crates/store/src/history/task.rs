@@ -146,11 +146,15 @@ impl<'a> TaskView<'a> {
             if position > 0 {
                 text.push(' ');
             }
-            if let Some(name) = job.and_then(|job| job.column_name(position)) {
+            let name = job.and_then(|job| job.column_name(position));
+            if let Some(name) = name {
                 push_printable_bytes(text, name);
                 text.push('=');
             }
+            let quote = if name.is_some() && value.contains(&b' ') { "'" } else { "" };
+            text.push_str(quote);
             push_printable_bytes(text, value);
+            text.push_str(quote);
         }
     }
 

@@ -138,7 +138,7 @@ pub(crate) fn run(args: &BatchArgs) -> Result<u8, CliError> {
             plan = titan_lifecycle::plan(&batch, &options, is_detached, &*frontend::terminal())?;
         }
         if args.dot {
-            print(dot::format_graph(&batch, &plan.jobs))?;
+            print(dot::format_graph(&batch, &plan.jobs)?)?;
             return Ok(exit::SUCCESS);
         }
         return dry_run::print_tasks(&batch, &plan.jobs);

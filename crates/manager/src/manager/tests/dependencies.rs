@@ -195,3 +195,12 @@ fn tasks_that_only_lack_a_slot_do_not_wait_for_their_dependency() {
     }
     assert_eq!(harness.manager.dependency_wait(JOB_1), None);
 }
+
+#[test]
+fn job_waits_for_entire_jobs_and_for_matching_tasks_alike() {
+    let mut harness = ManagerHarness::new();
+    let last = JobSpec { dependencies: vec![after_matching_task(JOB_0), after_job(JOB_1)], ..test_job(TaskCount(2)) };
+    harness.submit_all(vec![test_job(TaskCount(2)), test_job(TaskCount(1)), last]);
+    let wait = DependencyWait { jobs: [JOB_0, JOB_1].into(), task_count: 2, is_per_task: false };
+    assert_eq!(harness.manager.dependency_wait(JOB_2), Some(wait));
+}
