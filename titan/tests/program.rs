@@ -252,6 +252,13 @@ fn invalid_kernels_and_clusters_are_rejected(dir: &Path) {
 
 /// Code that uses the former public names must still compile and behave the same.
 fn legacy_aliases_match_current_names(dir: &Path) {
+    use titan::cluster::{self, slots, slurm};
+    assert_eq!(cluster::Host::new("a", cluster::Reach::Local).reach, cluster::ConnectionMethod::Local);
+    assert_eq!(slurm::Asked::parse("-N 2").unwrap(), slurm::AllocationRequest::parse("-N 2").unwrap());
+    assert_eq!(
+        (slots::MOST_SLOTS, slurm::MOST_NODES, slurm::IDLE),
+        (slots::MAX_SLOTS, slurm::MAX_NODES, slurm::DEFAULT_IDLE_TIMEOUT)
+    );
     // `Done` is the former name of `TaskResult`.
     use titan::Done;
     // `Asked` is the former name of `Usage`, and `Here` is the former name of `Local`.

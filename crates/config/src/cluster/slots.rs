@@ -6,6 +6,9 @@ use serde::{Deserialize, Serialize};
 
 /// Maximum number of slots per host.
 pub const MAX_SLOTS: u32 = titan_proto::message::MAX_SLOTS;
+/// Former name of [`MAX_SLOTS`].
+#[doc(hidden)]
+pub use MAX_SLOTS as MOST_SLOTS;
 
 /// A value of the `-j` option: the number of slots, either absolute or relative to the host's core count.
 ///

@@ -17,6 +17,16 @@ pub const MAX_NODES: u32 = 1_000;
 /// Default idle timeout after which a node is released.
 pub const DEFAULT_IDLE_TIMEOUT: Duration = Duration::from_secs(120);
 
+/// Former name of [`AllocationRequest`].
+#[doc(hidden)]
+pub use AllocationRequest as Asked;
+/// Former name of [`DEFAULT_IDLE_TIMEOUT`].
+#[doc(hidden)]
+pub use DEFAULT_IDLE_TIMEOUT as IDLE;
+/// Former name of [`MAX_NODES`].
+#[doc(hidden)]
+pub use MAX_NODES as MOST_NODES;
+
 /// The Slurm allocation request for one node of a pool.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SlurmNode {
