@@ -1,4 +1,4 @@
-// Exact decimal numbers of arbitrary precision: digits · 10^exponent.
+// Decimal numbers with as many digits as they need: digits · 10^exponent, and exactly that.
 
 const power = (exponent) => 10n ** BigInt(exponent);
 
@@ -10,10 +10,10 @@ export class Decimal {
 
   /** Reads `-0.75`, `1e-500` and the like. Returns null for anything else. */
   static parse(text) {
-    const match = /^([+-]?)(\d*)\.?(\d*)(?:e([+-]?\d{1,6}))?$/i.exec(text.trim());
-    if (!match || match[2] + match[3] === '') return null;
-    const digits = BigInt(match[2] + match[3]);
-    return new Decimal(match[1] === '-' ? -digits : digits, Number(match[4] ?? 0) - match[3].length);
+    const found = /^([+-]?)(\d*)\.?(\d*)(?:e([+-]?\d{1,6}))?$/i.exec(text.trim());
+    if (!found || found[2] + found[3] === '') return null;
+    const digits = BigInt(found[2] + found[3]);
+    return new Decimal(found[1] === '-' ? -digits : digits, Number(found[4] ?? 0) - found[3].length);
   }
 
   static of(number) {
@@ -51,24 +51,24 @@ export class Decimal {
     return String(this.digits).replace('-', '').length - 1 + this.exponent;
   }
 
-  /** Rounds to `count` significant digits. */
+  /** Keeps so many digits. */
   withDigits(count) {
     return this.rounded(this.size - count + 1);
   }
 
   /** This number divided by another one, as an ordinary number. */
   over(other) {
-    const mantissa = (number) => Number(`${number.digits}e${number.exponent - number.size}`);
-    return (mantissa(this) / mantissa(other)) * 10 ** (this.size - other.size);
+    const lead = (number) => Number(`${number.digits}e${number.exponent - number.size}`);
+    return (lead(this) / lead(other)) * 10 ** (this.size - other.size);
   }
 
-  /** Formats all digits, without an exponent. */
+  /** All digits, as a person would write them. */
   toString() {
     const [sign, digits] = this.digits < 0n ? ['-', String(-this.digits)] : ['', String(this.digits)];
     if (this.exponent >= 0) return sign + digits + '0'.repeat(this.digits === 0n ? 0 : this.exponent);
     const all = digits.padStart(1 - this.exponent, '0');
-    const [integer, fraction] = [all.slice(0, this.exponent), all.slice(this.exponent).replace(/0+$/, '')];
-    return sign + integer + (fraction && `.${fraction}`);
+    const [whole, rest] = [all.slice(0, this.exponent), all.slice(this.exponent).replace(/0+$/, '')];
+    return sign + whole + (rest && `.${rest}`);
   }
 
   /** The number with an exponent, if it is small: 1.9e-191. */

@@ -7,11 +7,11 @@ const byId = (id) => document.getElementById(id);
 
 /**
  * Connects the panel to the page.
- * @param {{view: () => object, isShaded: (palette: string) => boolean, showMessage: (text: string, ms?: number) => void}} page
+ * @param {{view: () => object, isShaded: (palette: string) => boolean, tell: (text: string, ms?: number) => void}} page
  */
-export function connectSavePanel({ view, isShaded, showMessage }) {
+export function saving({ view, isShaded, tell }) {
   /** The request for the file that the panel describes. */
-  function exportRequest() {
+  function wanted() {
     const size = ['across', 'down'].map((id) => Number(byId(id).value) || 2);
     if (document.querySelector('[name=kind]:checked').value !== 'film') return { view: view(), size, seconds: null };
     const palette = isShaded(view().palette) ? VIDEO_PALETTE : view().palette;
@@ -20,38 +20,38 @@ export function connectSavePanel({ view, isShaded, showMessage }) {
   }
 
   async function showCommand() {
-    const file = exportRequest();
+    const file = wanted();
     document.querySelector('.film').hidden = file.seconds === null;
     byId('shaded').hidden = file.view.palette === view().palette;
-    const response = await fetch('command', { method: 'POST', body: JSON.stringify(file) });
-    byId('command').textContent = await response.text();
+    const answer = await fetch('command', { method: 'POST', body: JSON.stringify(file) });
+    byId('command').textContent = await answer.text();
   }
 
   /** @param {string} text */
   async function copy(text) {
     try {
       await navigator.clipboard.writeText(text);
-      showMessage('Command copied to the clipboard.');
+      tell('Command copied to the clipboard.');
     } catch {
-      showMessage(text);
+      tell(text);
     }
   }
 
   async function save() {
-    const file = exportRequest();
+    const file = wanted();
     byId('save').disabled = true;
-    showMessage(file.seconds ? 'Rendering the video…' : 'Rendering the image…', Infinity);
+    tell(file.seconds ? 'Rendering the video…' : 'Rendering the image…', Infinity);
     try {
-      const response = await fetch('save', { method: 'POST', body: JSON.stringify(file) });
-      if (!response.ok) throw new Error(await response.text());
+      const answer = await fetch('save', { method: 'POST', body: JSON.stringify(file) });
+      if (!answer.ok) throw new Error(await answer.text());
       const link = document.createElement('a');
-      link.href = URL.createObjectURL(await response.blob());
+      link.href = URL.createObjectURL(await answer.blob());
       link.download = file.seconds ? 'zoom.mp4' : 'mandelbrot.png';
       link.click();
       setTimeout(() => URL.revokeObjectURL(link.href), 60000);
-      showMessage(`Saved as ${link.download}`);
+      tell(`Saved as ${link.download}`);
     } catch (error) {
-      showMessage(error.message);
+      tell(error.message);
     }
     byId('save').disabled = false;
   }
