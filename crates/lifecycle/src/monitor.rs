@@ -10,8 +10,11 @@ use titan_engine::tally::names::TaskNames;
 use titan_engine::tally::progress::batch_progress;
 use titan_report::metrics::MetricsFile;
 
-/// Interval between writes of the status file.
+/// Time until the first write of the status file. The interval between writes then doubles, up to [`STATUS_INTERVAL`].
+const FIRST_STATUS_DELAY: Duration = Duration::from_millis(50);
 const STATUS_INTERVAL: Duration = Duration::from_secs(1);
+/// In this time at the start of a run, hosts are expected to be connecting. Only the status file describes that.
+const STARTUP_TIME: Duration = Duration::from_secs(1);
 
 /// Tracks the progress of a run, and periodically writes the status file and the metrics file.
 pub struct BatchMonitor {
@@ -38,7 +41,7 @@ impl BatchMonitor {
             batch_dir: prepared.directory().path().to_owned(),
             is_persistent,
             metrics_file,
-            next_status_at: Instant::now() + STATUS_INTERVAL,
+            next_status_at: Instant::now() + FIRST_STATUS_DELAY,
         }
     }
 
@@ -55,11 +58,15 @@ impl BatchMonitor {
         if !self.is_persistent || Instant::now() < self.next_status_at {
             return None;
         }
-        self.next_status_at = Instant::now() + STATUS_INTERVAL;
+        let age = self.tally.started_at.elapsed();
+        self.next_status_at = Instant::now() + age.min(STATUS_INTERVAL);
         let status =
             batch_progress(&self.tally, view, &self.task_names.naming).with_completed_commands(&self.batch_dir);
         // If this fails, other processes read the previous status.
         let _ = status.write(&self.batch_dir);
+        if age < STARTUP_TIME {
+            return None;
+        }
         if let Some(metrics) = &mut self.metrics_file {
             metrics.tick(&status);
         }

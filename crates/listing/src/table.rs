@@ -9,11 +9,16 @@ use crate::columns::TaskColumn;
 
 /// Maximum number of rows that determine the widths of the columns. A wider cell in another row shifts the rest of it.
 const MAX_MEASURED_ROWS: usize = 10_000;
-/// No column is padded to more than this, so that one long value does not widen every row.
+/// The values are padded to at most this width, so that one long value does not widen every row.
 const MAX_PADDED_WIDTH: usize = 60;
 /// A terminal is too narrow for a column if that leaves the values or the reason less than this.
 const MIN_TEXT_WIDTH: usize = 12;
 const SEPARATOR: &str = "  ";
+
+/// Returns true if a column's cells can have any length, and may be shortened.
+fn is_text(column: TaskColumn) -> bool {
+    matches!(column, TaskColumn::Values | TaskColumn::Reason)
+}
 
 /// Returns the width of each column.
 fn measure(history: &BatchHistory, tasks: &[TaskId]) -> Vec<(TaskColumn, usize)> {
@@ -30,19 +35,22 @@ pub struct TextTable {
     /// The columns with their widths.
     columns: Vec<(TaskColumn, usize)>,
     terminal_width: Option<usize>,
+    /// As many spaces as the widest column needs.
+    padding: String,
 }
 
 impl TextTable {
     /// With `terminal_width`, cells are shortened and columns are omitted so that each row fits.
     pub fn new(history: &BatchHistory, tasks: &[TaskId], terminal_width: Option<usize>) -> Self {
-        let mut table = Self { columns: measure(history, tasks), terminal_width };
+        let columns = measure(history, tasks);
+        let padding = " ".repeat(columns.iter().map(|(_, width)| *width).max().unwrap_or(0));
+        let mut table = Self { columns, terminal_width, padding };
         table.fit_terminal();
         table
     }
 
     fn fit_terminal(&mut self) {
         let Some(terminal_width) = self.terminal_width else { return };
-        let is_text = |column: TaskColumn| matches!(column, TaskColumn::Values | TaskColumn::Reason);
         // Returns the width of a row in which the values and the reason are at most `limit` wide.
         let row_width = |columns: &[(TaskColumn, usize)], limit: usize| {
             let widths = columns.iter().map(|&(column, width)| if is_text(column) { width.min(limit) } else { width });
@@ -71,7 +79,8 @@ impl TextTable {
             if self.terminal_width.is_some() && column == TaskColumn::Values {
                 shorten_end(text, cell_start, width);
             }
-            let padding = &PADDING[..width.min(MAX_PADDED_WIDTH).saturating_sub(display_width(&text[cell_start..]))];
+            let padded_width = if is_text(column) { width.min(MAX_PADDED_WIDTH) } else { width };
+            let padding = &self.padding[..padded_width.saturating_sub(display_width(&text[cell_start..]))];
             if column.is_numeric() {
                 text.insert_str(cell_start, padding);
             } else {
@@ -108,8 +117,3 @@ fn shorten_end(text: &mut String, start: usize, width: usize) {
     let shortened = truncate_to_width(&text[start..], width);
     text.replace_range(start.., &shortened);
 }
-
-const PADDING: &str = match std::str::from_utf8(&[b' '; MAX_PADDED_WIDTH]) {
-    Ok(spaces) => spaces,
-    Err(_) => unreachable!(),
-};

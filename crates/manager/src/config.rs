@@ -1,13 +1,14 @@
 //! The manager's settings.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use titan_proto::id::{Epoch, JobId};
 
 use crate::event::{AGENT_LABELS, LabelConstraint};
-use crate::id::HostId;
+use crate::id::{HostId, TaskIdSource};
 use crate::policy::Placement;
 use crate::worker::Worker;
 
@@ -60,6 +61,9 @@ pub struct ManagerConfig {
     pub configured_labels: BTreeMap<HostId, BTreeMap<String, String>>,
     /// The jobs whose purpose is to run on one particular host (`--each-host`). They fail if it is unreachable.
     pub host_bound_jobs: BTreeSet<JobId>,
+    /// The ids of tasks in messages. The default is `JOB:N`.
+    #[serde(skip)]
+    pub task_ids: Option<Arc<dyn TaskIdSource>>,
 }
 
 /// Limit for the load average of a worker.
@@ -121,6 +125,7 @@ impl Default for ManagerConfig {
             min_free_memory_bytes: None,
             configured_labels: BTreeMap::new(),
             host_bound_jobs: BTreeSet::new(),
+            task_ids: None,
         }
     }
 }

@@ -86,6 +86,7 @@ pub use event::{
     ResourceRequest, ServiceSpec, WorkerCapacity, WorkerId,
 };
 pub use explanation::Explanation;
+pub use id::TaskIdSource;
 pub use join::{KeyColumn, KeyJoin, KeyJoins, KeyedRows};
 pub use manager::{DependencyWait, LeaseWait, Manager, ReplicaView, WorkerView};
 pub use row_limits::{MemoryRaise, RowError, RowLimitSource, RowLimits, SharedRowLimits};

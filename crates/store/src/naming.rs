@@ -14,6 +14,7 @@ use std::ops::Range;
 use titan_config::Error;
 use titan_config::suggest::closest_match;
 use titan_config::text::{pluralize, printable, shorten};
+use titan_manager::TaskIdSource;
 use titan_manager::journal::JobDisplayInfo;
 use titan_proto::id::{JobId, TaskId};
 use titan_spec::batch::{Batch, BatchKind, Job, JobValues};
@@ -206,6 +207,12 @@ impl TaskNaming {
         names.dedup();
         let ellipsis = if names.len() > MAX_LISTED_JOBS { ", …" } else { "" };
         printable(&names[..names.len().min(MAX_LISTED_JOBS)].join(", ")) + ellipsis
+    }
+}
+
+impl TaskIdSource for TaskNaming {
+    fn format_group_id(&self, task: TaskId) -> String {
+        self.group_id(task).to_string()
     }
 }
 

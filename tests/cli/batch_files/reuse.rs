@@ -37,6 +37,7 @@ fn unchanged_tasks_are_reused_only_on_request() {
     for name in ["a", "b", "c"] {
         env.write(&format!("in/{name}"), format!("{name}\n"));
     }
+    env.run_titan("batch --dry-run b.toml").assert_exit_code(0).assert_stderr_contains("frame: 4 tasks for 2 outputs");
     env.run_sh("$titan batch b.toml").assert_exit_code(0);
     assert_eq!(task_start_counts(&env).into_values().sum::<usize>(), 4);
     // Nothing has changed, so all tasks are reused, even though the file is specified by a different path.
@@ -96,6 +97,8 @@ fn reuse_reruns_tasks_that_depend_on_changed_side_effects() {
     let expected = |started_jobs: &str, dump: &str| (started_jobs.to_owned(), dump.to_owned());
     assert_eq!(run_batch("old", 1), expected("ask dump load look", "old"));
     assert_eq!(run_batch("old", 1), expected("", "old"));
+    let table = env.run_titan("tasks --job model").assert_exit_code(0).stdout_text();
+    assert!(table.ends_with("not started: no task needed the service\n"), "{table}");
     assert_eq!(run_batch("new", 1), expected("dump load", "new"));
     assert_eq!(run_batch("old", 1), expected("dump load", "old"), "the previous batch loaded different data");
     assert_eq!(run_batch("old", 2), expected("ask look", "old"), "the service and the image have changed");

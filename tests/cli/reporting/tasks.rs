@@ -41,6 +41,26 @@ fn one_failed_input_among_many_is_found_and_rerun_in_two_commands() {
 }
 
 #[test]
+fn reasons_name_tasks_by_their_ids_and_long_ids_are_aligned() {
+    let env = TestEnv::new();
+    let long_name = "a".repeat(64);
+    env.write(
+        "b.toml",
+        format!(
+            "[[job]]\nname = '{long_name}'\nshell = 'exit {{x}}'\narray = {{ x = [1] }}\n\
+             [[job]]\nname = 'b'\nshell = 'true'\nafter = ['{long_name}']\n"
+        ),
+    );
+    env.run_titan("batch b.toml").assert_exit_code(1);
+
+    let table = env.run_titan("tasks").assert_exit_code(0).stdout_text();
+    let [header, failed, cancelled] = table.lines().collect::<Vec<_>>()[..] else { panic!("{table}") };
+    assert!(failed.starts_with(&format!("{long_name}:1 ")), "{table}");
+    assert!(cancelled.ends_with(&format!("task {long_name}:1 FAILED")), "{table}");
+    assert_eq!([failed.find("FAILED"), cancelled.find("CANCELLED")], [header.find("STATE"); 2], "{table}");
+}
+
+#[test]
 fn tasks_are_filtered_and_sorted() {
     let env = TestEnv::new();
     write_shell_cluster(&env, &["beta", "alpha"], /* slots */ 1);

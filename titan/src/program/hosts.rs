@@ -20,7 +20,7 @@ pub struct HostState {
     pub slots: u32,
     /// The number of tasks currently running on the host.
     pub running: u32,
-    /// The number of tasks that the host has completed.
+    /// The number of tasks that the host has completed since the batch was started or resumed.
     pub completed: u64,
     /// The compute time of the host: the sum of the run times of the tasks that it has completed.
     pub computed: Duration,

@@ -99,6 +99,7 @@ impl<'a> PreparedBatch<'a> {
                 .filter(|(job, _)| matches!(job.values, JobValues::OnHost(_)))
                 .map(|(_, id)| id)
                 .collect(),
+            task_ids: Some(self.naming.clone()),
         }
     }
 

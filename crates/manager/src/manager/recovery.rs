@@ -17,7 +17,7 @@ use crate::journal::RecoveredState;
 use crate::journal::recovered::{RecoveredTask, RecoveredTaskState};
 use crate::saved_state::SavedState;
 use crate::state::admission::AdmissionControl;
-use crate::state::jobs::TaskState;
+use crate::state::jobs::{JobTable, TaskState};
 use crate::state::recovery::RecoveryTracker;
 use crate::state::workers::WorkerTable;
 use crate::status::TaskLifecycle;
@@ -43,7 +43,7 @@ impl Manager {
             admission: AdmissionControl::new(has_started_tasks),
             // Outcomes, commits, counters, durations and excluded hosts are journaled. Dependency states and totals are
             // derived.
-            jobs: Default::default(),
+            jobs: JobTable::new(config.task_ids.clone()),
             // Retry states are journaled. The set of delayed tasks is derived.
             retries: Default::default(),
             // Assigned attempts are journaled, as are failures that the user has retried. Agents report the attempts

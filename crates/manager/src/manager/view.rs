@@ -312,20 +312,16 @@ impl Manager {
         };
         let first_task = self.queue.heads().take(MAX_SCANNED_JOBS).find(|task| self.may_start(*task));
         if let Some(task) = first_task.filter(lacks_resources) {
-            let spec = &self.jobs[task.job].spec;
             let request_text = format_request(&self.jobs.request(task));
-            let task_number = u64::from(task.index) + 1;
+            let id = self.jobs.display_id(task);
             if self.is_blocked_by_replicas(task) {
-                reasons.push(format!(
-                    "task {task_number} of {} ({request_text}) fits on no host while the services are running",
-                    spec.name
-                ));
+                reasons.push(format!("task {id} ({request_text}) fits on no host while the services are running"));
             } else if !request_text.is_empty() {
                 let (is_suitable, request) = (self.suitability_filter(task), self.jobs.request(task));
                 let mut suitable_workers = self.workers.values().filter(|worker| is_suitable(worker));
                 let lacks_only_slot = suitable_workers.any(|worker| worker.has_free_resources(&worker.usage, &request));
                 let cause = if lacks_only_slot { "a free slot" } else { "a host with enough free resources" };
-                reasons.push(format!("task {task_number} of {} is waiting for {cause} ({request_text})", spec.name));
+                reasons.push(format!("task {id} is waiting for {cause} ({request_text})"));
             }
         }
         for task in
@@ -369,8 +365,7 @@ impl Manager {
             })
         };
         if let Some(task) = self.queue.heads().take(MAX_SCANNED_JOBS).find(|task| avoids_free_host(*task)) {
-            let (task_number, name) = (u64::from(task.index) + 1, &self.jobs[task.job].spec.name);
-            reasons.push(format!("task {task_number} of {name} is waiting to be retried on another host"));
+            reasons.push(format!("task {} is waiting to be retried on another host", self.jobs.display_id(task)));
         }
     }
 

@@ -90,12 +90,21 @@ impl<'a> TaskView<'a> {
         self.own_reason().map(|reason| &**reason).or((self.state == TaskLifecycle::Cancelled).then_some(STOPPED_REASON))
     }
 
-    /// Explains the task's state to a reader: its [`Self::reason`], or else that it was reused.
+    /// Explains the task's state to a reader: its [`Self::reason`], or why it is COMPLETED although it did not run.
     pub fn remark(&self) -> Option<Cow<'a, str>> {
-        if !self.is_reused() {
-            return self.reason().map(Cow::Borrowed);
+        if self.is_reused() {
+            let origin = self.reused_from();
+            Some(origin.map_or("reused".into(), |origin| format!("reused from {}", origin.batch.id).into()))
+        } else if self.is_unneeded_replica() {
+            Some("not started: no task needed the service".into())
+        } else {
+            self.reason().map(Cow::Borrowed)
         }
-        Some(self.reused_from().map_or("reused".into(), |origin| format!("reused from {}", origin.batch.id).into()))
+    }
+
+    fn is_unneeded_replica(&self) -> bool {
+        let is_replica = || self.history.job(self.task.job).is_some_and(|job| job.service.is_some());
+        self.state == TaskLifecycle::Completed && self.attempt_count() == 0 && is_replica()
     }
 
     /// Like [`Self::reason`], but returns `None` for a task that was only stopped together with its batch.

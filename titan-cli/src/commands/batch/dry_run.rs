@@ -37,8 +37,7 @@ pub(super) fn print_tasks(batch: &Batch, plans: &[JobPlan]) -> Result<u8, CliErr
         } else {
             format!(", after {}", dependency_names.join(", "))
         };
-        let tasks_label =
-            array.map_or_else(|| "tasks known at run time".to_owned(), |array| pluralize(array.count(), "task"));
+        let tasks_label = describe_task_count(array, &prepared_job.tasks);
         print_stderr(&format!(
             "  {}: {tasks_label}{dependencies_suffix}; {}",
             job.name,
@@ -61,6 +60,16 @@ pub(super) fn print_tasks(batch: &Batch, plans: &[JobPlan]) -> Result<u8, CliErr
         }
     }
     Ok(exit::SUCCESS)
+}
+
+fn describe_task_count(array: Option<&TaskArray>, tasks: &PreparedTasks) -> String {
+    let Some(row_count) = array.map(TaskArray::count) else { return "tasks known at run time".to_owned() };
+    match tasks {
+        PreparedTasks::KernelArray(kernel_array) => {
+            format!("{} for {}", pluralize(kernel_array.task_count().into(), "task"), pluralize(row_count, "output"))
+        }
+        _ => pluralize(row_count, "task"),
+    }
 }
 
 fn print_prediction(batch: &Batch, task: &str, prediction: Option<&Prediction>) -> Result<(), CliError> {

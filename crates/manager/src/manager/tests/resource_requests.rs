@@ -316,7 +316,7 @@ fn wait_reason_names_services_that_hold_resources() {
     let mut harness = ManagerHarness::new();
     harness.submit_all(vec![service_requesting(2), test_job(TaskCount(1))]).join(WORKER_1, SlotCount(4));
     harness.submit(job_requesting(TaskCount(1), cpus(4)));
-    let expected = "task 1 of job (4 cores) fits on no host while the services are running";
+    let expected = "task job:1 (4 cores) fits on no host while the services are running";
     assert_eq!(harness.manager.wait_reasons(), [expected]);
 }
 

@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use titan_proto::id::{JobId, TaskId};
 
 use super::{JobTable, ManagedJob, TaskState};
-use crate::event::{JobDependency, JobSpec};
+use crate::event::JobDependency;
 use crate::state::services::ServiceTable;
 
 /// The combined state of a job's dependencies on entire jobs. Its tasks may start only while the gate is open.
@@ -223,14 +223,9 @@ impl JobTable {
         status
     }
 
-    /// Describes a FAILED or CANCELLED task for its dependents. Users see tasks numbered by group, starting at 1.
+    /// Describes a FAILED or CANCELLED task for its dependents.
     pub(crate) fn describe_failure(&self, task: TaskId) -> String {
         let state_name = if self[task].state == TaskState::Failed { "FAILED" } else { "CANCELLED" };
-        let JobSpec { name, group_size, task_count, .. } = &self[task.job].spec;
-        if task_count > group_size {
-            format!("task {name}:{} {state_name}", u64::from(task.index / group_size) + 1)
-        } else {
-            format!("task {name} {state_name}")
-        }
+        format!("task {} {state_name}", self.display_id(task))
     }
 }

@@ -11,6 +11,7 @@ mod tasks;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Index, IndexMut, Range};
+use std::sync::Arc;
 use std::time::Duration;
 
 use titan_proto::id::{AttemptId, JobId, TaskId};
@@ -18,6 +19,7 @@ use titan_proto::id::{AttemptId, JobId, TaskId};
 use super::services::ServiceTable;
 use crate::effect::AcceptedResult;
 use crate::event::{HostId, JobDependency, JobSpec, RerunPolicy};
+use crate::id::TaskIdSource;
 use crate::join::KeyJoins;
 use crate::journal::recovered::schedule::RecoveredSchedule;
 use crate::status::TaskCounts;
@@ -99,6 +101,7 @@ impl ManagedJob {
 #[derive(Debug, Default)]
 pub(crate) struct JobTable {
     jobs: Vec<ManagedJob>,
+    task_ids: Option<Arc<dyn TaskIdSource>>,
     /// Number of leading jobs that are known to be finished.
     finished_prefix_len: usize,
     /// The total number of tasks, and the number in each final state.
@@ -128,6 +131,19 @@ pub(crate) struct JobTable {
 }
 
 impl JobTable {
+    pub(crate) fn new(task_ids: Option<Arc<dyn TaskIdSource>>) -> Self {
+        Self { task_ids, ..Self::default() }
+    }
+
+    /// Returns the id by which messages name a task.
+    pub(crate) fn display_id(&self, task: TaskId) -> String {
+        let JobSpec { name, group_size, .. } = &self[task.job].spec;
+        match &self.task_ids {
+            Some(task_ids) => task_ids.format_group_id(task),
+            None => format!("{name}:{}", u64::from(task.index / group_size) + 1),
+        }
+    }
+
     /// Adds an open job without tasks, and restores its excluded hosts and task durations.
     pub(crate) fn add(
         &mut self,
