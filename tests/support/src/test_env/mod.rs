@@ -419,7 +419,10 @@ fn batch_leftovers(batch_dir: &Path) -> Vec<String> {
     };
     let entries = fs::read_dir(batch_dir).into_iter().flatten().flatten();
     let names = entries.map(|entry| entry.file_name().to_string_lossy().into_owned());
-    names.filter(|name| !allowed_names.contains(&name.as_str())).map(|name| relative_path(&name)).collect()
+    // A killed process leaves its pid in the lock file. A resume reads that process's last status.
+    let was_killed = fs::metadata(batch_dir.join("lock")).is_ok_and(|lock| lock.len() > 0);
+    let is_allowed = |name: &str| allowed_names.contains(&name) || (was_killed && name == "live.json");
+    names.filter(|name| !is_allowed(name)).map(|name| relative_path(&name)).collect()
 }
 
 /// Returns the name of a process if it is alive and its environment contains `env_entry` (`NAME=VALUE`).
