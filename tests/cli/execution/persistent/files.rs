@@ -218,6 +218,9 @@ fn crash_of_the_agent_keeps_the_files_under_the_running_task() {
 
 #[test]
 fn change_to_a_database_that_the_worker_holds_open_is_the_tasks_output() {
+    if !titan_prerequisites::require_programs(&["python3"]) {
+        return;
+    }
     let program = "import os, sqlite3, sys
 database = sqlite3.connect('r.db', isolation_level=None)
 database.execute('select * from r').fetchall()
