@@ -61,15 +61,15 @@ install_test_programs() {
         openssh-client openssh-server parallel postgresql procps python3 python3-pip redis-server rsync slurm-wlm tcsh \
         util-linux zsh
     if [ ! -x "$tools/bin/uv" ]; then
-        /usr/bin/python3 -m pip install --quiet --upgrade --target "$tools/uv" 'uv==0.13.*'
+        /usr/bin/python3 -m pip install --quiet --upgrade --target "$tools/uv" 'uv==0.14.*'
         mkdir -p "$tools/bin"
         ln -sf ../uv/bin/uv "$tools/bin/uv"
     fi
     command -v micromamba >/dev/null || install_micromamba
     compgen -G "$TITAN_TEST_WHEELS/numpy-*" >/dev/null ||
-        /usr/bin/python3 -m pip download --quiet --only-binary :all: --dest "$TITAN_TEST_WHEELS" 'numpy==2.2.*'
+        /usr/bin/python3 -m pip download --quiet --only-binary :all: --dest "$TITAN_TEST_WHEELS" 'numpy==2.4.*'
     compgen -G "$TITAN_TEST_WHEELS/setuptools-*" >/dev/null ||
-        /usr/bin/python3 -m pip download --quiet --only-binary :all: --dest "$TITAN_TEST_WHEELS" 'setuptools==80.*'
+        /usr/bin/python3 -m pip download --quiet --only-binary :all: --dest "$TITAN_TEST_WHEELS" 'setuptools==84.*'
     compgen -G "$TITAN_TEST_WHEELS/cloudpickle-*" >/dev/null ||
         /usr/bin/python3 -m pip download --quiet --only-binary :all: --dest "$TITAN_TEST_WHEELS" 'cloudpickle==3.1.*'
     .ci/roots busybox

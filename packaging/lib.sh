@@ -29,7 +29,7 @@ END
 
 # Builds titan and titan-agent for a Rust target, with Zig as the C compiler and linker. That needs neither root nor an SDK.
 cross_build() {
-    need_tool cargo-zigbuild ziglang==0.15.2 'cargo-zigbuild>=0.20,<1'
+    need_tool cargo-zigbuild ziglang==0.17.1 'cargo-zigbuild>=0.25,<1'
     case $1 in *-linux-*) [ -n "${PROTOC:-}" ] || provide_protoc ;; esac
     [ -d "$(rustc --print sysroot)/lib/rustlib/$1" ] || rustup --quiet target add "$1"
     cargo-zigbuild zigbuild --release --locked --package titan-cli --target "$1"

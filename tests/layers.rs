@@ -320,7 +320,7 @@ fn comment_length(text: &str) -> Option<usize> {
 
 /// Returns the length of the string or character literal at the start of `text`, if there is one.
 fn literal_length(text: &str) -> Option<usize> {
-    let unprefixed = text.strip_prefix(['b', 'c']).unwrap_or(text);
+    let unprefixed = text.trim_prefix(['b', 'c']);
     if let Some(raw) = unprefixed.strip_prefix('r') {
         let quoted = raw.trim_start_matches('#');
         let closing_delimiter = format!("\"{}", &raw[..raw.len() - quoted.len()]);

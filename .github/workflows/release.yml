@@ -12,7 +12,7 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 90
     container:
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       # The tests create namespaces and cgroups, and need an init process that reaps orphans.
       options: --privileged --init --cgroupns=host
     steps:

@@ -122,7 +122,7 @@ class Executor(futures.Executor):
         self._process.wait_until_started()
         self._dispatcher = Dispatcher(self._process, marker, timeout)
         _dispatchers.add(self._dispatcher)
-        weakref.finalize(self, self._dispatcher.close).atexit = False  # type: ignore[misc]
+        weakref.finalize(self, self._dispatcher.close).atexit = False
 
     def submit(self, fn: Callable[..., T], /, *args: Any, **kwargs: Any) -> futures.Future[T]:
         """Schedules `fn(*args, **kwargs)`. The call is pickled at once, so later changes do not affect it."""

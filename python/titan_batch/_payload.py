@@ -41,7 +41,7 @@ class _File:
     def __init__(self, path: Path, content: memoryview) -> None:
         self.path = path
         self.removal = weakref.finalize(self, _remove, path, os.getpid())
-        self.removal.atexit = False  # type: ignore[misc]
+        self.removal.atexit = False
         path.write_bytes(content)
 
 

@@ -7,6 +7,7 @@
 use std::fmt::Display;
 
 use bincode::config::{self, Configuration, Fixint, Limit, LittleEndian};
+use postcard::{DecodeError, DeserializerError};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -111,7 +112,7 @@ pub fn decode_limited<T: DeserializeOwned, const MAX_BYTES: usize>(bytes: &[u8])
 /// # Errors
 /// Fails if the encoded value exceeds [`MAX_MESSAGE_BYTES`].
 pub fn encode_compact<T: Serialize>(value: &T) -> Result<Vec<u8>, CodecError> {
-    enforce_size_limit(MAX_MESSAGE_BYTES, postcard::to_allocvec(value))
+    enforce_size_limit(MAX_MESSAGE_BYTES, postcard::to_vec(value))
 }
 
 /// Decodes the output of [`encode_compact`].
@@ -119,8 +120,23 @@ pub fn encode_compact<T: Serialize>(value: &T) -> Result<Vec<u8>, CodecError> {
 /// # Errors
 /// Fails if the input is malformed or has trailing bytes.
 pub fn decode_compact<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, CodecError> {
-    reject_trailing_bytes(
-        bytes,
-        postcard::take_from_bytes(bytes).map(|(value, rest)| (value, bytes.len() - rest.len())),
-    )
+    let decoded = match postcard::take_from_bytes(bytes) {
+        Ok((value, rest)) => Ok((value, bytes.len() - rest.len())),
+        // postcard displays its errors as the names of their variants, such as "Pop".
+        Err(DeserializerError::Decode(DecodeError::Pop(_))) => Err("unexpected end of input"),
+        Err(_) => Err("invalid value"),
+    };
+    reject_trailing_bytes(bytes, decoded)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn compact_decoding_error_names_its_cause() {
+        let error = |bytes: &[u8]| decode_compact::<(u32, bool)>(bytes).unwrap_err().to_string();
+        assert_eq!(error(&[0xac, 0x02]), "cannot decode a message of 2 bytes: unexpected end of input");
+        assert_eq!(error(&[0xac, 0x02, 7]), "cannot decode a message of 3 bytes: invalid value");
+    }
 }

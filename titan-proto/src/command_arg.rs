@@ -1,6 +1,5 @@
 //! Command arguments with placeholders that the agent expands. Used by tasks and by service probes.
 
-use std::convert::Infallible;
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
@@ -58,7 +57,7 @@ impl CommandArg {
     /// Returns the text for display. [`AgentPlaceholder::Slot`] is shown as `1`, and other placeholders as their name
     /// in braces.
     pub fn preview(&self) -> Vec<u8> {
-        let Ok(text) = self.expand(|placeholder| Ok::<_, Infallible>(placeholder.to_string()));
+        let Ok(text) = self.expand(|placeholder| Ok::<_, !>(placeholder.to_string()));
         text
     }
 }

@@ -190,8 +190,8 @@ mod tests {
     #[test]
     fn stored_form_is_the_message() {
         let reason = FailureReason::decode("timed out after 2s");
-        let bytes = postcard::to_allocvec(&reason).unwrap();
-        assert_eq!(bytes, postcard::to_allocvec("timed out after 2s").unwrap());
+        let bytes = postcard::to_vec(&reason).unwrap();
+        assert_eq!(bytes, postcard::to_vec("timed out after 2s").unwrap());
         assert_eq!(postcard::from_bytes::<FailureReason>(&bytes).unwrap(), reason);
     }
 }

@@ -63,7 +63,7 @@ impl ProcessStats {
             first_byte_seconds: first_byte_seconds.unwrap_or(seconds),
             seconds,
             peak_bytes: memory_watcher.join().expect("the memory watcher does not panic")?,
-            stdout: String::from_utf8_lossy(&kept_stdout).into_owned(),
+            stdout: String::from_utf8_lossy_owned(kept_stdout),
             stderr,
         })
     }

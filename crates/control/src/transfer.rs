@@ -183,7 +183,7 @@ impl UploadEntry {
             let message = format!("'..' after a symlink is ambiguous in a detached batch; use {}", target.display());
             return Err(error_with_path(path, &io::Error::other(message)));
         }
-        Self::new(target, &Path::new(MIRRORED_FILES_DIR).join(normalized.strip_prefix("/").unwrap_or(&normalized)))
+        Self::new(target, &Path::new(MIRRORED_FILES_DIR).join(normalized.trim_prefix("/")))
     }
 
     /// Lists the contents of `directory` recursively, for upload to `destination`.
@@ -193,8 +193,7 @@ impl UploadEntry {
         while let Some(current_dir) = pending_dirs.pop() {
             for dir_entry in fs::read_dir(&current_dir).map_err(|error| error_with_path(&current_dir, &error))? {
                 let path = dir_entry?.path();
-                let upload_entry =
-                    Self::new(path.clone(), &destination.join(path.strip_prefix(directory).unwrap_or(&path)))?;
+                let upload_entry = Self::new(path.clone(), &destination.join(path.trim_prefix(directory)))?;
                 pending_dirs.extend((upload_entry.header.kind == UploadEntryKind::Directory).then_some(path));
                 entries.push(upload_entry);
             }
@@ -339,7 +338,7 @@ fn create_path(directory: &Path, header: &UploadHeader) -> io::Result<Option<Fil
         matches!(&header.kind, UploadEntryKind::Symlink { target } if !is_safe_symlink(&header.destination, target));
     let has_symlink_parent = || {
         let parents = Path::new(OsStr::from_bytes(&header.destination)).ancestors().skip(1);
-        parents.filter(|parent| *parent != "").any(|parent| directory.join(parent).is_symlink())
+        parents.filter(|parent| !parent.is_empty()).any(|parent| directory.join(parent).is_symlink())
     };
     if !is_safe_relative_path(&header.destination) || escapes_destination || has_symlink_parent() {
         return Err(io::Error::other("received a file path outside the destination directory"));

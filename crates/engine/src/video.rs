@@ -95,7 +95,7 @@ pub fn check_encoder() -> Result<(), EncoderUnavailable> {
 /// Returns the output of `ffmpeg -encoders`, which lists one codec per line.
 fn list_installed_codecs() -> Result<String, EncoderUnavailable> {
     let reason = match Command::new(ENCODER_PROGRAM).args(["-hide_banner", "-encoders"]).stdin(Stdio::null()).output() {
-        Ok(output) if output.status.success() => return Ok(String::from_utf8_lossy(&output.stdout).into_owned()),
+        Ok(output) if output.status.success() => return Ok(String::from_utf8_lossy_owned(output.stdout)),
         Ok(output) => match last_visible_lines(&output.stderr, STARTUP_ERROR_LINES, "; ").as_str() {
             "" => output.status.to_string(),
             message => printable(&truncate_chars(message, MAX_STDERR_BYTES as usize)),

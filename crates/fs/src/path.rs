@@ -18,7 +18,7 @@ pub fn error_with_path(path: &Path, error: &io::Error) -> io::Error {
 /// Returns the directory that contains `path`, which is `.` for a bare file name.
 pub fn parent_dir(path: &Path) -> &Path {
     match path.parent() {
-        Some(parent) if parent.as_os_str().is_empty() => Path::new("."),
+        Some(parent) if parent.is_empty() => Path::new("."),
         Some(parent) => parent,
         None => Path::new("/"),
     }

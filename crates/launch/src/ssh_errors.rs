@@ -294,7 +294,7 @@ pub(super) fn last_line(text: &str) -> Option<&str> {
 /// Strips the `ssh: ` prefix from a message and truncates it for quoting in an error.
 fn shorten_message(line: &str) -> String {
     let line = line.trim();
-    line.strip_prefix("ssh: ").unwrap_or(line).chars().take(MAX_QUOTED_CHARS).collect()
+    line.trim_prefix("ssh: ").chars().take(MAX_QUOTED_CHARS).collect()
 }
 
 #[cfg(test)]

@@ -1,6 +1,5 @@
 //! Hands a new, running or interrupted batch over to its hosts.
 
-use std::convert::Infallible;
 use std::path::Path;
 use std::time::Duration;
 
@@ -132,7 +131,7 @@ impl BatchHandle {
 }
 
 /// Passes the progress that the handover publishes to `presenter`.
-async fn show_upload(batch_dir: &Path, presenter: &dyn Presenter) -> Infallible {
+async fn show_upload(batch_dir: &Path, presenter: &dyn Presenter) -> ! {
     loop {
         tokio::time::sleep(UPLOAD_DISPLAY_INTERVAL).await;
         if let Some(progress) = HandoverUploadFile::read(batch_dir) {

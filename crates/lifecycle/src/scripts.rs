@@ -97,7 +97,7 @@ pub fn suggest_bash(batch: &Batch, job: &Job, error_text: &str) -> Option<String
 /// Returns `true` if the job sets Bash, or if the agent will choose it because `script` calls an exported function.
 fn runs_in_bash(job: &Job, script: &[u8]) -> bool {
     let is_called_function = |variable: Vec<u8>| {
-        let function = variable.strip_prefix(b"BASH_FUNC_").and_then(|name| name.strip_suffix(b"%%"));
+        let function = variable.strip_circumfix(b"BASH_FUNC_", b"%%");
         let mut commands = script.split(|byte| b"\n;&|(".contains(byte)).map(<[u8]>::trim_ascii);
         function.is_some() && commands.any(|command| command.split(|byte| *byte == b' ').next() == function)
     };

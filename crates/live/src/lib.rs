@@ -21,7 +21,6 @@
 mod preview;
 mod request;
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -66,7 +65,7 @@ impl LiveReport {
     }
 
     /// Answers requests until the future is dropped.
-    pub async fn serve(&mut self) -> Infallible {
+    pub async fn serve(&mut self) -> ! {
         while let Some(PendingRequest { request, reply }) = self.requests.recv().await {
             // Sending fails if the page has gone.
             let _ = reply.send(self.respond(request).await);

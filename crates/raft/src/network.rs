@@ -7,7 +7,6 @@
 //! closes the connection when it stops receiving data, because TCP can take minutes to detect a dead peer or to recover
 //! from an outage.
 
-use std::convert::Infallible;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
@@ -136,7 +135,7 @@ fn update_link_status(context: &ReplicaContext, peer: &RaftPeer, lane: Lane, res
 
 /// Sends queued messages until the connection fails. Writes need no timeout, because missing keepalives reveal a dead
 /// receiver.
-async fn run_outgoing_connection(link: &PeerLink, stream: BoxedStream) -> io::Result<Infallible> {
+async fn run_outgoing_connection(link: &PeerLink, stream: BoxedStream) -> io::Result<!> {
     let (mut reader, writer) = tokio::io::split(stream);
     let read_keepalives = async {
         loop {
@@ -150,7 +149,7 @@ async fn run_outgoing_connection(link: &PeerLink, stream: BoxedStream) -> io::Re
     }
 }
 
-async fn write_messages(link: &PeerLink, mut writer: impl AsyncWrite + Unpin) -> io::Result<Infallible> {
+async fn write_messages(link: &PeerLink, mut writer: impl AsyncWrite + Unpin) -> io::Result<!> {
     loop {
         match timeout(KEEPALIVE_INTERVAL, link.outbox.wait_for(PeerOutbox::pop)).await {
             Ok(message) => writer.write_all(&message.encode()).await?,
@@ -186,7 +185,7 @@ pub(crate) async fn serve(context: &ReplicaContext, from: ReplicaId, mut stream:
     }
 }
 
-async fn write_keepalives(mut writer: impl AsyncWrite + Unpin) -> io::Result<Infallible> {
+async fn write_keepalives(mut writer: impl AsyncWrite + Unpin) -> io::Result<!> {
     loop {
         with_timeout(IDLE_TIMEOUT, writer.write_u8(0)).await?;
         with_timeout(IDLE_TIMEOUT, writer.flush()).await?;
@@ -194,11 +193,7 @@ async fn write_keepalives(mut writer: impl AsyncWrite + Unpin) -> io::Result<Inf
     }
 }
 
-async fn read_messages(
-    context: &ReplicaContext,
-    from: ReplicaId,
-    mut reader: impl AsyncRead + Unpin,
-) -> io::Result<Infallible> {
+async fn read_messages(context: &ReplicaContext, from: ReplicaId, mut reader: impl AsyncRead + Unpin) -> io::Result<!> {
     loop {
         let mut length_prefix = [0; 4];
         read_exact(&mut reader, &mut length_prefix).await?;

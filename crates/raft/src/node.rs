@@ -8,7 +8,7 @@ use std::time::Duration;
 use raft::eraftpb::{self, MessageType};
 use raft::{INVALID_ID, RawNode, StateRole};
 use rand_xoshiro::SplitMix64;
-use rand_xoshiro::rand_core::{RngCore, SeedableRng};
+use rand_xoshiro::rand_core::{Rng, SeedableRng};
 
 use crate::context::ReplicaContext;
 use crate::log::LogStore;

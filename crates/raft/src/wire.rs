@@ -116,7 +116,7 @@ impl RaftMessage {
     pub(crate) fn encode(&self) -> Vec<u8> {
         let mut frame = Vec::with_capacity(self.memory_bytes());
         frame.extend_from_slice(&[0; 4]);
-        let mut frame = postcard::to_extend(self, frame).expect("a vector accepts any message");
+        postcard::to_extend(self, &mut frame).expect("a vector accepts any message");
         let length = frame.len() as u32 - 4;
         frame[..4].copy_from_slice(&length.to_le_bytes());
         frame

@@ -35,8 +35,8 @@ pub fn check_target(target: &OutputTarget, base_dir: &Path) -> Result<(), Target
     let Some(path) = target.path() else { return Ok(()) };
     let full_path = base_dir.join(path);
     match target {
-        OutputTarget::Directory(_) if path.as_os_str().is_empty() => Err(TargetError::EmptyName { kind: "directory" }),
-        _ if path.as_os_str().is_empty() => Err(TargetError::EmptyName { kind: "file" }),
+        OutputTarget::Directory(_) if path.is_empty() => Err(TargetError::EmptyName { kind: "directory" }),
+        _ if path.is_empty() => Err(TargetError::EmptyName { kind: "file" }),
         OutputTarget::Directory(_) if full_path.exists() => check_writable(&full_path, path),
         OutputTarget::File(_) if is_special_file(&full_path) => Ok(()),
         OutputTarget::File(_) | OutputTarget::Video(_) if full_path.is_dir() => {

@@ -163,7 +163,7 @@ impl DeclaredOutput {
 
     /// Maps a path in the task directory to its local destination.
     pub fn local_path(&self, task_path: &[u8]) -> PathBuf {
-        if self.local_dir.as_os_str().is_empty() {
+        if self.local_dir.is_empty() {
             path_from_bytes(&outside::to_local_path(task_path)).to_owned()
         } else {
             self.local_dir.join(path_from_bytes(task_path))

@@ -9,7 +9,6 @@
 //! killing the client also withdraws its request.
 
 use std::collections::BTreeSet;
-use std::convert::Infallible;
 use std::fs::{self, File};
 use std::hash::{BuildHasher, RandomState};
 use std::io::{self, Write};
@@ -79,7 +78,7 @@ pub async fn serve_during<T>(batch_dir: &Path, request_sender: RequestSender, ru
 }
 
 /// Passes requests to the driver until the future is dropped.
-pub(crate) async fn serve(batch_dir: &Path, request_sender: RequestSender) -> Infallible {
+pub(crate) async fn serve(batch_dir: &Path, request_sender: RequestSender) -> ! {
     let mut handlers = JoinSet::new();
     let mut in_progress = BTreeSet::new();
     let mut fast_poll_until = Instant::now();

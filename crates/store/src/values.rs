@@ -6,7 +6,7 @@ use std::io::{self, BufRead, BufReader, Cursor, Read};
 use std::path::Path;
 
 use rand_xoshiro::SplitMix64;
-use rand_xoshiro::rand_core::{RngCore, SeedableRng};
+use rand_xoshiro::rand_core::{Rng, SeedableRng};
 use titan_config::text::printable;
 use titan_config::values::columns::ColumnFormat;
 use titan_config::values::combine::{OpenedSource, TaskInputs, ValueRow, ValueRows, combine};

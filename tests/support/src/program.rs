@@ -133,7 +133,8 @@ fn ensure_built() -> &'static Path {
 /// Returns the `target/PROFILE` directory of the running test.
 pub(crate) fn profile_dir() -> PathBuf {
     let test_exe = std::env::current_exe().expect("failed to locate the test executable");
-    test_exe.ancestors().nth(2).expect("tests are in target/PROFILE/deps").to_owned()
+    let build_dir = test_exe.ancestors().find(|dir| dir.ends_with("build"));
+    build_dir.and_then(Path::parent).expect("tests are under target/PROFILE/build").to_owned()
 }
 
 fn build() {

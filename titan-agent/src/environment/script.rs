@@ -67,7 +67,7 @@ impl ScriptRunner {
                 last_visible_lines(&output, MAX_ERROR_LINES, " / ")
             )));
         }
-        Ok(String::from_utf8_lossy(&output).into_owned())
+        Ok(String::from_utf8_lossy_owned(output))
     }
 }
 

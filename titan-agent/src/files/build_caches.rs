@@ -82,7 +82,7 @@ impl BuildCacheChanges<'_> {
         let add_within_limit =
             |current_bytes: u64| current_bytes.checked_add(size_bytes).filter(|total| *total <= MAX_SENT_BYTES);
         sent_bytes
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, add_within_limit)
+            .try_update(Ordering::Relaxed, Ordering::Relaxed, add_within_limit)
             .map(drop)
             .map_err(|_| BuildCacheError::TooLarge)
     }

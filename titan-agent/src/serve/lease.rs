@@ -107,9 +107,9 @@ impl LeaseMonitor {
         let Some(pipe) = &mut self.pipe else { return Ok(()) };
         let mut messages = [0; MESSAGE_BYTES * 64];
         let read_len = pipe.read(&mut messages)?;
-        let last_message = messages[..read_len].chunks_exact(MESSAGE_BYTES).next_back();
-        match last_message.and_then(|message| message.try_into().ok()).map(u64::from_le_bytes) {
-            Some(remaining_ms) => self.renew(Duration::from_millis(remaining_ms)),
+        let (whole_messages, _) = messages[..read_len].as_chunks::<MESSAGE_BYTES>();
+        match whole_messages.last() {
+            Some(&remaining_ms) => self.renew(Duration::from_millis(u64::from_le_bytes(remaining_ms))),
             // EOF: the agent has closed its end.
             None => self.pipe = None,
         }

@@ -32,7 +32,7 @@ pub fn to_task_path(path: &[u8]) -> Cow<'_, [u8]> {
         return Cow::Borrowed(path);
     }
     if path.starts_with(b"/") {
-        return Cow::Owned([MIRROR_DIR, ROOT_NAME, path.strip_suffix(b"/").unwrap_or(path)].concat());
+        return Cow::Owned([MIRROR_DIR, ROOT_NAME, path.trim_suffix(b"/")].concat());
     }
     let parent_count = path.split(|byte| *byte == b'/').take_while(|name| *name == b"..").count();
     let rest = &path[parent_count * "../".len() - 1..];

@@ -54,7 +54,7 @@ impl Advertise {
 }
 
 fn is_dns_name(name: &str) -> bool {
-    let name = name.strip_suffix('.').unwrap_or(name);
+    let name = name.trim_suffix('.');
     let is_label = |label: &str| {
         (1..=MAX_DNS_LABEL_BYTES).contains(&label.len())
             && !label.starts_with('-')

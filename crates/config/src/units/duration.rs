@@ -80,7 +80,7 @@ fn unit_length_ns(unit: &str) -> Result<u128, UnitErrorKind> {
         return Ok(unit_ns);
     }
     let lowercase = unit.to_ascii_lowercase();
-    let singular = lowercase.strip_suffix('s').unwrap_or(&lowercase);
+    let singular = lowercase.trim_suffix('s');
     let alias_ns =
         UNIT_ALIASES.iter().find(|(name, _)| *name == singular).and_then(|(_, symbol)| symbol_length_ns(symbol));
     alias_ns.ok_or_else(|| {

@@ -69,7 +69,7 @@ impl TableHeader {
 
 /// Strips a byte-order mark, surrounding whitespace and quotes from a column name.
 fn trim_name(name: &[u8]) -> &[u8] {
-    let name = name.strip_prefix("\u{feff}".as_bytes()).unwrap_or(name).trim_ascii();
+    let name = name.trim_prefix("\u{feff}".as_bytes()).trim_ascii();
     match name {
         [b'"', inner @ .., b'"'] | [b'\'', inner @ .., b'\''] => inner.trim_ascii(),
         _ => name,

@@ -90,7 +90,7 @@ pub(super) fn section_name(row: &ValueRow) -> Option<&[u8]> {
     if width(row) != 1 {
         return None;
     }
-    row.first()?.trim_ascii().strip_prefix(b"[")?.strip_suffix(b"]")
+    row.first()?.trim_ascii().strip_circumfix(b"[", b"]")
 }
 
 /// Returns `true` if the row is the first one of an Illumina sample sheet.

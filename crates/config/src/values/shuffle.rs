@@ -1,7 +1,7 @@
 //! A random order of tasks that takes no memory.
 
 use rand_xoshiro::SplitMix64;
-use rand_xoshiro::rand_core::{RngCore, SeedableRng};
+use rand_xoshiro::rand_core::{Rng, SeedableRng};
 
 const ROUNDS: usize = 6;
 /// A narrower network produces only some of the possible orders.
@@ -14,7 +14,7 @@ const MIN_HALF_BITS: u32 = 4;
 pub(super) fn permutation(count: u64, seed: u64) -> impl Iterator<Item = u64> {
     let mut rng = SplitMix64::seed_from_u64(seed);
     let keys: [u64; ROUNDS] = std::array::from_fn(|_| rng.next_u64());
-    let half_bits = (u64::BITS - count.leading_zeros()).div_ceil(2).max(MIN_HALF_BITS);
+    let half_bits = count.bit_width().div_ceil(2).max(MIN_HALF_BITS);
     let mask = (1 << half_bits) - 1;
     let permute = move |number: u64| {
         let (mut left, mut right) = (number >> half_bits, number & mask);

@@ -280,7 +280,7 @@ impl Iterator for TableReader {
 /// A spreadsheet puts quotes around a comment that contains the separator.
 fn is_comment(line: &[u8], mark: &[u8]) -> bool {
     let text = line.trim_ascii_start();
-    text.strip_prefix(b"\"").unwrap_or(text).starts_with(mark)
+    text.trim_prefix(b"\"").starts_with(mark)
 }
 
 /// Returns the preamble of the CSV table that starts with `prefix`, which may end in the middle of a row.

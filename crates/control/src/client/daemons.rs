@@ -4,7 +4,6 @@
 //! disconnects.
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::hash::{BuildHasher, RandomState};
 use std::path::Path;
 use std::sync::Arc;
@@ -397,11 +396,7 @@ impl DaemonHandle {
     }
 }
 
-async fn report_executable_uploads(
-    connector: &DaemonConnector,
-    batch_dir: Option<&Path>,
-    report: ReportFn<'_>,
-) -> Infallible {
+async fn report_executable_uploads(connector: &DaemonConnector, batch_dir: Option<&Path>, report: ReportFn<'_>) -> ! {
     let mut reporter = UploadReporter::new(Instant::now(), batch_dir);
     loop {
         sleep(UPLOAD_POLL_INTERVAL).await;

@@ -4,7 +4,6 @@
 //! on-disk storage for results that await delivery to the user.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque, btree_map};
-use std::convert::Infallible;
 use std::io;
 use std::pin::Pin;
 use std::time::Duration;
@@ -130,7 +129,7 @@ impl BatchClient {
         replicas: &dyn ReplicaGroup,
         mut assembler: ResultAssembler,
         download_events: &mpsc::Sender<DownloadEvent>,
-    ) -> io::Result<Infallible> {
+    ) -> io::Result<!> {
         let mut backoff = MIN_BACKOFF;
         loop {
             let (sender, follow_events) = mpsc::channel(MAX_QUEUED_EVENTS);

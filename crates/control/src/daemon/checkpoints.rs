@@ -6,7 +6,6 @@
 //! empty file, which acts as a tombstone.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::convert::Infallible;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use std::{fs, io};
@@ -68,7 +67,7 @@ impl<'a> CheckpointReplicator<'a> {
     }
 
     /// Copies checkpoints to the other replicas as they change. `scratch_dir` holds temporary hard links.
-    pub(super) async fn run(&self, scratch_dir: &Path) -> Infallible {
+    pub(super) async fn run(&self, scratch_dir: &Path) -> ! {
         join_all(self.pending_by_replica.iter().map(|(id, pending_tasks)| {
             self.replicate_to(*id, pending_tasks, scratch_dir.join(format!("replica-{id}")))
         }))

@@ -4,7 +4,6 @@
 //! can take over their running tasks.
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -60,7 +59,7 @@ pub(super) struct LeaderContext {
 }
 
 /// Runs the batch during each term in which this replica is the leader. Waits forever if the daemon is not a replica.
-pub(super) async fn run(daemon: &Arc<Daemon>) -> Infallible {
+pub(super) async fn run(daemon: &Arc<Daemon>) -> ! {
     let wait_result = daemon.raft.subscribe().wait_for(Option::is_some).await.map(|raft| raft.clone());
     let raft = wait_result.ok().flatten().expect("the daemon holds the sender");
     loop {

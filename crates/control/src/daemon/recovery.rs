@@ -206,7 +206,7 @@ fn restore_results(
 /// Adapts a batch to run on this host: hosts are reached through their daemons, and paths point to the uploaded copies
 /// of the input files. Hosts without a daemon are dropped.
 fn relocate_batch(batch: Batch, membership: &Membership, work_dir: &Path) -> Batch {
-    let mirrored_path = |path: &Path| work_dir.join(MIRRORED_FILES_DIR).join(path.strip_prefix("/").unwrap_or(path));
+    let mirrored_path = |path: &Path| work_dir.join(MIRRORED_FILES_DIR).join(path.trim_prefix("/"));
     let login_nodes_by_host = login_nodes(&batch.cluster);
     // A Slurm node keeps its `reach`, and uses the daemon of its login node. `ConnectionMethod::Deputy` connects
     // through the daemon with the given ID.

@@ -1,7 +1,6 @@
 //! Restarts the daemons of hosts that have rebooted, provided that the leader's host can log in to them with `ssh`.
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
@@ -28,7 +27,7 @@ struct RestartBackoff {
 }
 
 /// Periodically pings the other daemons, and tries to restart those that do not respond. Runs only on the leader.
-pub(super) async fn run(daemon: &Arc<Daemon>) -> Infallible {
+pub(super) async fn run(daemon: &Arc<Daemon>) -> ! {
     let mut backoffs = BTreeMap::new();
     loop {
         sleep(PROBE_INTERVAL).await;

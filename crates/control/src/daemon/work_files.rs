@@ -7,7 +7,6 @@
 
 use std::borrow::Cow;
 use std::collections::BTreeSet;
-use std::convert::Infallible;
 use std::os::unix::ffi::OsStringExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
@@ -210,7 +209,7 @@ impl WorkFileRemover {
 }
 
 /// Removes the files of spent jobs for as long as this replica runs `batch`.
-pub(super) async fn remove_spent_files(daemon: &Daemon, batch: &Batch) -> Infallible {
+pub(super) async fn remove_spent_files(daemon: &Daemon, batch: &Batch) -> ! {
     if !batch.jobs_with_consumed_outputs().is_empty()
         && let Err(error) = follow_log(daemon, batch).await
     {

@@ -3,7 +3,6 @@
 //! An agent that cannot be reached in time exits when its lease expires.
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::time::Duration;
 
 use titan_manager::HostId;
@@ -37,7 +36,7 @@ pub(super) fn deadline(now: Instant, stop_requested_at: Option<Instant>) -> Inst
 pub(super) async fn drain_events(
     events: &mut mpsc::Receiver<HostEvent>,
     unconfirmed_hosts: &mut BTreeMap<HostId, Duration>,
-) -> Infallible {
+) -> ! {
     while let Some(event) = events.recv().await {
         confirm_host(&event, unconfirmed_hosts);
     }

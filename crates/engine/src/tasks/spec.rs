@@ -263,7 +263,7 @@ fn setup_runs_in_shared_inputs(job: &Job) -> bool {
 fn project_id(root: &Path) -> ProjectId {
     let mirror_dir =
         root.ancestors().find(|ancestor| ancestor.file_name().is_some_and(|name| name == MIRRORED_FILES_DIR));
-    let path = root.strip_prefix(mirror_dir.unwrap_or(Path::new("/"))).unwrap_or(root);
+    let path = root.trim_prefix(mirror_dir.unwrap_or(Path::new("/")));
     ProjectId(u64::from_le_bytes(
         *hash_identity(&path.as_os_str().as_bytes()).0.first_chunk().expect("a hash has at least 8 bytes"),
     ))

@@ -135,5 +135,5 @@ async fn write_input(mut stdin: impl AsyncWrite + Unpin, input: &str) {
 async fn read_output(stream: impl AsyncRead + Unpin) -> String {
     let mut bytes = Vec::new();
     let _ = stream.take(MAX_OUTPUT_BYTES).read_to_end(&mut bytes).await;
-    String::from_utf8_lossy(&bytes).into_owned()
+    String::from_utf8_lossy_owned(bytes)
 }

@@ -15,7 +15,7 @@ const TOOL_TIMEOUT: Duration = Duration::from_secs(3);
 /// failure.
 pub(super) async fn list_ssh_agent_keys() -> String {
     let output = run_tool("ssh-add", &["-l".as_ref()]).await.filter(|output| output.status.success());
-    output.map(|output| String::from_utf8_lossy(&output.stdout).into_owned()).unwrap_or_default()
+    output.map(|output| String::from_utf8_lossy_owned(output.stdout)).unwrap_or_default()
 }
 
 /// Returns the path of a configured key that needs a passphrase and is not listed in `ssh_agent_keys`.

@@ -74,7 +74,7 @@ impl JobLog {
         );
         // Newlines in the command become NUL, as in GNU parallel, so that each task has one line.
         let command = record.invocation.command.iter().map(|byte| if *byte == b'\n' { 0 } else { *byte });
-        let line: Vec<u8> = prefix.bytes().chain(command).chain([b'\n']).collect();
+        let line: Vec<u8> = prefix.bytes().chain(command).chain(*b"\n").collect();
         if self.last_line.take().is_some_and(|last_line| is_same_attempt(&last_line, &line)) {
             return Ok(());
         }

@@ -154,7 +154,7 @@ fn install_table(dir: &Path, temp_table: &mut File, rows: &[CsvRow<'_>], column_
     let mut contents = format!("{},{}\n", LEADING_COLUMNS.join(","), value_columns.join(",")).into_bytes();
     for CsvRow { text, cell_count } in rows {
         contents.extend(*text);
-        contents.extend(std::iter::repeat_n(b',', column_count.saturating_sub(*cell_count)).chain([b'\n']));
+        contents.extend(std::iter::repeat_n(b',', column_count.saturating_sub(*cell_count)).chain(*b"\n"));
     }
     let table_path = dir.join(TABLE_FILE);
     let mut install = || {

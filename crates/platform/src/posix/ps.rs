@@ -41,7 +41,7 @@ pub(super) fn command_lines() -> io::Result<String> {
     let uid = rustix::process::geteuid().as_raw().to_string();
     let args = ["-ww", "-U", &uid, "-o", "pid=", "-o", "args="];
     let output = Command::new("/bin/ps").args(args).env_clear().stdin(Stdio::null()).output()?;
-    Ok(String::from_utf8_lossy(&output.stdout).into_owned())
+    Ok(String::from_utf8_lossy_owned(output.stdout))
 }
 
 fn run_ps() -> io::Result<ProcessTable> {

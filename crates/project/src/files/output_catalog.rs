@@ -67,7 +67,7 @@ impl OutputCatalog {
         let mut jobs = BTreeSet::new();
         let project_dir = (!path.starts_with(b"/")).then_some(&b""[..]);
         for prefix in project_dir.into_iter().chain(parent_dirs(path).filter(|dir| !dir.is_empty())).chain([path]) {
-            let rest = path[prefix.len()..].strip_prefix(b"/").unwrap_or(&path[prefix.len()..]);
+            let rest = path[prefix.len()..].trim_prefix(b"/");
             let covers = |pattern: &Vec<u8>| {
                 pattern.is_empty() || OutputPattern { text: pattern.clone(), is_glob: true }.covers(rest)
             };
@@ -109,6 +109,6 @@ fn generalize(output: &Template, values: &[Vec<u8>], task_number: u64) -> Vec<u8
 
 /// Gives a local path a single spelling: relative to `root` if it is below it, and without `.` components.
 pub(crate) fn project_path(root: &Path, path: &Path) -> Vec<u8> {
-    let components = path.strip_prefix(root).unwrap_or(path).components();
+    let components = path.trim_prefix(root).components();
     path_to_bytes(&components.filter(|component| *component != Component::CurDir).collect::<PathBuf>()).to_vec()
 }

@@ -168,7 +168,7 @@ impl ProjectWalker {
         // Comparing bytes is much faster than comparing components, and suffices for nearly all paths.
         match path_to_bytes(path).strip_prefix(path_to_bytes(&self.root)) {
             Some([b'/', task_path @ ..]) => task_path,
-            _ => path_to_bytes(path.strip_prefix(&self.root).unwrap_or(path)),
+            _ => path_to_bytes(path.trim_prefix(&self.root)),
         }
     }
 

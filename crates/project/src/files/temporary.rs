@@ -46,7 +46,7 @@ impl VersionIndex {
         if !self.order.has_temporary_jobs() {
             return Vec::new();
         }
-        let pattern = OutputPattern { text: glob.strip_prefix(b"./").unwrap_or(glob).to_vec(), is_glob: true };
+        let pattern = OutputPattern { text: glob.trim_prefix(b"./").to_vec(), is_glob: true };
         let mut files = Vec::new();
         for path in self.paths_with_prefix(pattern.literal_prefix()).filter(|path| matches_like_shell(&pattern, path)) {
             if let Some(version) = find_newest_versions(self, task, path).first()

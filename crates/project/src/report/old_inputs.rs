@@ -125,7 +125,7 @@ type FileKind<'a> = (&'a Path, Option<&'a OsStr>);
 
 fn file_kind(path: &[u8]) -> Option<FileKind<'_>> {
     let path = path_from_bytes(path);
-    Some((path.parent().filter(|dir| !dir.as_os_str().is_empty())?, path.extension()))
+    Some((path.parent().filter(|dir| !dir.is_empty())?, path.extension()))
 }
 
 /// Returns the jobs without declared outputs that have written each kind of file. They could produce others like it.

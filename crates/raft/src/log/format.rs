@@ -63,7 +63,7 @@ pub(crate) enum RecordPart {
 
 impl LogChange {
     pub(crate) fn encode(&self) -> Vec<u8> {
-        postcard::to_allocvec(self).expect("a vector accepts any change")
+        postcard::to_vec(self).expect("a vector accepts any change")
     }
 
     pub(super) fn decode(payload: &[u8]) -> Option<Self> {

@@ -237,7 +237,7 @@ impl ArrayDefinition {
         }
         let lengths: Vec<_> =
             self.axes.iter().filter_map(|axis| Some((axis.names.first()?, axis.values()?.count()))).collect();
-        if self.is_linked && lengths.windows(2).any(|pair| pair[0].1 != pair[1].1) {
+        if self.is_linked && lengths.array_windows().any(|[(_, first), (_, second)]| first != second) {
             let descriptions: Vec<String> = lengths.iter().map(|(name, count)| format!("{name} has {count}")).collect();
             return Err(RowsError::UnequalLengths(descriptions.join(", ")));
         }

@@ -94,7 +94,7 @@ impl FileTree for CurrentOutputs<'_> {
 
     fn open(&self, path: &[u8]) -> io::Result<File> {
         let is_output = self.paths.contains(&self.files.0.join(path_from_bytes(path)));
-        let local_path = path.strip_prefix(b"./").unwrap_or(path);
+        let local_path = path.trim_prefix(b"./");
         let is_omitted = !is_output && self.omitted_patterns.iter().any(|pattern| pattern.covers(local_path));
         if is_omitted {
             return Err(io::Error::new(io::ErrorKind::NotFound, "the job left it out when it last ran"));

@@ -263,7 +263,7 @@ pub fn parse(path: &Path, file_name: &str, text: &str, context: &BatchFileContex
     let file_dir = path.parent().unwrap_or(Path::new(""));
     let home = context.home.as_deref();
     let base_dir = Anchor { base_dir: file_dir, home }.resolve(&root_section.path("base").unwrap_or_default());
-    let base_dir = if base_dir.as_os_str().is_empty() { PathBuf::from(".") } else { base_dir };
+    let base_dir = if base_dir.is_empty() { PathBuf::from(".") } else { base_dir };
     if root_section.has_key("base") && !base_dir.is_dir() {
         root_section.reject_value(
             "base",

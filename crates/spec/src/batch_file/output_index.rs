@@ -118,7 +118,7 @@ impl OutputIndex {
             };
             if is_glob {
                 // Index the pattern only if its matches have no anchor.
-                if output.local_dir.as_os_str().is_empty() {
+                if output.local_dir.is_empty() {
                     let pattern = OutputPattern { text: output.local_pattern(), is_glob };
                     self.add_dir_writer(pattern.literal_prefix(), job_index);
                     self.glob_outputs.push((pattern, job_index));

@@ -99,7 +99,7 @@ fn find_linked_reads(jobs: &[&Job], base_dir: &Path) -> Vec<LinkedRead> {
                 continue;
             }
             let (producer_name, reader_name) = (&jobs[*producer].name, &jobs[*reader].name);
-            let symlink = printable_path(path_to_bytes(symlink.strip_prefix(&base_dir).unwrap_or(symlink)));
+            let symlink = printable_path(path_to_bytes(symlink.trim_prefix(&base_dir)));
             let cause = format!("'{reader_name}' reads the outputs of '{producer_name}' through the symlink {symlink}");
             reads.push(LinkedRead { producer: *producer, cause });
         }

@@ -140,7 +140,7 @@ fn check_program_is_input(entry: &JobEntry, base_dir: &Path, errors: &mut ErrorC
     }
     let (values, task_number) = entry.task_values_and_number(0);
     let Some(program) = args.first().map(|arg| arg.expand_text(&values, task_number)) else { return };
-    let task_path = program.strip_prefix(b"./").unwrap_or(&program);
+    let task_path = program.trim_prefix(b"./");
     let is_local_file =
         program.contains(&b'/') && program[0] != b'/' && base_dir.join(OsStr::from_bytes(&program)).is_file();
     let provides_program = |input: &InputSpec| match input {

@@ -143,7 +143,7 @@ impl Variables {
 
     /// Expands a string. A variable that is the entire string keeps its type, so that `cpus = "{n}"` is a number.
     fn expand<'t>(&'t self, key: &str, text: &str) -> Result<DeValue<'t>, &'static str> {
-        if let Some(variable) = text.strip_prefix('{').and_then(|rest| self.0.get(rest.strip_suffix('}')?))
+        if let Some(variable) = text.strip_circumfix('{', '}').and_then(|name| self.0.get(name))
             && !variable.is_string
             && !TEXT_KEYS.contains(&key)
             && let Ok(typed @ (DeValue::Integer(_) | DeValue::Float(_) | DeValue::Boolean(_))) =
@@ -157,7 +157,7 @@ impl Variables {
             "glob" | "shared_inputs" => template.expand_path(&[], 1),
             _ => template.expand_text(&[], 1),
         };
-        Ok(DeValue::String(String::from_utf8_lossy(&expanded).into_owned().into()))
+        Ok(DeValue::String(String::from_utf8_lossy_owned(expanded).into()))
     }
 }
 

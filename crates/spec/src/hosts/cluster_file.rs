@@ -77,7 +77,7 @@ fn locate(explicit_path: Option<&Path>, environment: &HostSelectionEnv) -> Optio
     if let Some(previous) = &environment.previous_cluster_file {
         return previous.clone();
     }
-    let env_path = environment.titan_cluster.as_deref().filter(|path| !path.as_os_str().is_empty());
+    let env_path = environment.titan_cluster.as_deref().filter(|path| !path.is_empty());
     if let Some(path) = env_path {
         return Some((path.to_owned(), ClusterFileOrigin::Environment));
     }

@@ -101,7 +101,7 @@ impl ManagerRuns {
             (false, true) => ManagerChange::Detach,
             (true, true) => ManagerChange::Failover,
         };
-        self.runs().windows(2).map(|pair| (pair[1].started_at_ms, cause(pair[0], pair[1]))).collect()
+        self.runs().array_windows().map(|&[previous, next]| (next.started_at_ms, cause(previous, next))).collect()
     }
 
     /// Returns the total time during which no manager was running.

@@ -303,8 +303,9 @@ fn list_packs(dir: &Path) -> BTreeMap<u32, PathBuf> {
 fn encode_header(attempt: AttemptId, result: &[u8]) -> [u8; HEADER_BYTES] {
     let mut header = [0; HEADER_BYTES];
     let values = [attempt.epoch.0, attempt.number, result.len() as u32];
-    for (field, value) in header.chunks_exact_mut(4).zip(values) {
-        field.copy_from_slice(&value.to_le_bytes());
+    let (fields, _) = header.as_chunks_mut();
+    for (field, value) in fields.iter_mut().zip(values) {
+        *field = value.to_le_bytes();
     }
     let crc = record_crc(&header, result);
     header[12..].copy_from_slice(&crc.to_le_bytes());

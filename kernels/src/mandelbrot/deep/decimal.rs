@@ -27,7 +27,7 @@ impl Decimal {
         };
         let (is_negative, text) = match text.strip_prefix('-') {
             Some(text) => (true, text),
-            None => (false, text.strip_prefix('+').unwrap_or(text)),
+            None => (false, text.trim_prefix('+')),
         };
         let (integer_digits, fraction_digits) = text.split_once('.').unwrap_or((text, ""));
         let mut digits: Vec<u8> =

@@ -158,7 +158,7 @@ impl ReferenceOrbit {
 
     /// Serializes the orbit for [`PreloadedOrbit::set`] in another process of the same executable.
     pub(in crate::mandelbrot) fn encode(&self) -> Option<Vec<u8>> {
-        postcard::to_allocvec(self).ok()
+        postcard::to_vec(self).ok()
     }
 
     /// Extends the orbit to `max_iterations`, stopping early if it is complete.

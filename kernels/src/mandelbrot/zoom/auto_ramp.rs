@@ -170,7 +170,7 @@ impl SpiralSamples {
             }
         }
         quantile_counts.retain(|count| count.is_finite());
-        quantile_counts.windows(2).map(|pair| CountInterval::new(pair[0], pair[1])).collect()
+        quantile_counts.array_windows().map(|&[low, high]| CountInterval::new(low, high)).collect()
     }
 }
 

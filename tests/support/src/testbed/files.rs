@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 ///
 /// Symlinks are not followed, and entries that disappear during the walk are skipped.
 pub(super) fn collect_paths(root: &Path, dir: &Path, paths: &mut BTreeSet<PathBuf>) {
-    let relative_dir = dir.strip_prefix("/").unwrap_or(dir);
+    let relative_dir = dir.trim_prefix("/");
     let Ok(entries) = fs::read_dir(root.join(relative_dir)) else { return };
     for entry in entries.flatten() {
         let path = dir.join(entry.file_name());

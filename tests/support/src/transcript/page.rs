@@ -51,7 +51,7 @@ pub(super) fn parse_steps(markdown: &str) -> Vec<(usize, Step)> {
             // A block inside a list item is indented like its fence.
             let indent = &line[..line.len() - text.len()];
             let body = lines.by_ref().take_while(|(_, line)| line.trim() != "```");
-            let body = body.map(|(number, line)| (number, line.strip_prefix(indent).unwrap_or(line)));
+            let body = body.map(|(number, line)| (number, line.trim_prefix(indent)));
             let body: Vec<(usize, &str)> = body.collect();
             if let Some((_, title)) = info.split_once(" title=") {
                 let contents = body.iter().flat_map(|(_, line)| [line, "\n"]).collect();

@@ -22,7 +22,7 @@ pub(super) async fn print_logs(batch: &StoredBatch, as_json: bool) -> Result<u8,
     for (host, fetch_result) in
         crate::commands::frontend::batch_handle(batch.clone()).client().diagnostics(&detach_record).await?
     {
-        let log = fetch_result.map(|log| String::from_utf8_lossy(&log).into_owned()).map_err(|error| error.to_string());
+        let log = fetch_result.map(String::from_utf8_lossy_owned).map_err(|error| error.to_string());
         exit_code = if log.is_ok() { exit::SUCCESS } else { exit_code };
         match &log {
             _ if as_json => {

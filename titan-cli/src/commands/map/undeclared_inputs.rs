@@ -49,7 +49,7 @@ pub(super) fn check(
     });
     let is_undeclared_file = |arg: &[u8]| {
         let path = Path::new(OsStr::from_bytes(arg));
-        let task_path = arg.strip_prefix(b"./").unwrap_or(arg);
+        let task_path = arg.trim_prefix(b"./");
         // Also compare canonical paths, because an input declared as `DIR/./PATH` has a different path in the task
         // directory.
         let canonical_path = std::fs::canonicalize(path).unwrap_or_default();

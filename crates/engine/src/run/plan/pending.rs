@@ -92,5 +92,5 @@ fn path_prefix(path: &[u8], is_glob: bool) -> Vec<u8> {
     } else {
         [path, b"/"].concat()
     };
-    prefix.strip_prefix(b"./").unwrap_or(&prefix).to_vec()
+    prefix.trim_prefix(b"./").to_vec()
 }

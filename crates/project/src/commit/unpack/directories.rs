@@ -36,7 +36,7 @@ impl ResultUnpacker<'_> {
         let resolved_path = resolve_path(root, local_path);
         let declared_path = resolve_path(root, declared_path);
         let blocked_by = |obstacle_path: &Path, obstacle_kind: &str| {
-            let reason = match obstacle_path.strip_prefix(root).unwrap_or(obstacle_path) {
+            let reason = match obstacle_path.trim_prefix(root) {
                 _ if obstacle_path == resolved_path => format!("{obstacle_kind} with that name already exists"),
                 display_path if obstacle_path.is_symlink() => format!("{} is a symlink", display_path.display()),
                 display_path => format!("{} is not a directory", display_path.display()),
@@ -126,7 +126,7 @@ impl ResultUnpacker<'_> {
     pub(super) fn is_directory_without_symlinks(&self, local_path: &Path) -> bool {
         let mut ancestors = local_path
             .ancestors()
-            .filter(|ancestor| *ancestor != "")
+            .filter(|ancestor| !ancestor.is_empty())
             .map(|ancestor| resolve_path(&self.committer.project.root, ancestor));
         ancestors.all(|ancestor| ancestor.symlink_metadata().is_ok_and(|metadata| metadata.is_dir()))
     }

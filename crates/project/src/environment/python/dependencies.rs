@@ -115,7 +115,7 @@ impl PythonDependencies {
         if !path.is_file() {
             return Err(Error::usage(format!("the requirements file '{}' does not exist", printable(name))));
         }
-        let path = path.strip_prefix(project_root).unwrap_or(&path);
+        let path = path.trim_prefix(project_root);
         // The file may install the project, as `-e .` does.
         let paths = [PYPROJECT_TOML, SETUP_PY, "setup.cfg", UV_TOML].map(PathBuf::from);
         let files = hash_files_and_requirements(project_root, paths.into(), Some(path))?;

@@ -96,7 +96,7 @@ fn satisfies(lock: &Value, requirement: &str) -> Option<bool> {
 /// Returns a warning if `directory` has a lock file for a particular purpose, such as `pylock.dev.toml`.
 pub(super) fn named_lock_warning(directory: &Path) -> Option<String> {
     sorted_children(directory).iter().find_map(|path| {
-        let purpose = path.file_name()?.to_str()?.strip_prefix("pylock.")?.strip_suffix(".toml")?;
+        let purpose = path.file_name()?.to_str()?.strip_circumfix("pylock.", ".toml")?;
         Some(format!("Titan does not read pylock.{}.toml; to use it, link it to {PYLOCK_TOML}", printable(purpose)))
     })
 }
