@@ -14,6 +14,7 @@ use titan_tests::test_env::batches::{
     blocking_map_script, exec_command, kill_titan, latest_batch_dir, latest_batch_id, spawn_titan, task_start_counts,
     wait_for_printed_tasks,
 };
+use titan_tests::test_env::shell_hosts::wait_for_task_counts;
 use titan_tests::test_env::{TestEnv, TestProcess, WAIT_TIMEOUT};
 use titan_tests::testbed::wait::wait_until;
 
@@ -96,10 +97,8 @@ fn cancel_is_permanent_with_or_without_running_manager() {
 fn query_commands_work_during_and_after_batch() {
     let env = TestEnv::new();
     let process = spawn_titan(&env, &blocking_map_script(&env, "", /* unblocked_count */ 1, "::: 1 2 3 4"));
-    // With two slots, the third task starts only after the first has completed.
-    wait_until(WAIT_TIMEOUT, "the first task has completed", || task_start_counts(&env).len() == 3);
+    wait_for_task_counts(&env, /* completed */ 1, /* running */ 2);
     let batch_id = latest_batch_id(&env);
-    wait_until(WAIT_TIMEOUT, "the status file is written", || latest_batch_dir(&env).join("live.json").exists());
 
     // Query the running batch.
     let status = env.run_sh(&format!("$titan status --json {batch_id}")).assert_exit_code(0).single_json_object();
