@@ -26,4 +26,4 @@ pub mod temp_files;
 pub use merge::merge_into;
 pub use path::{as_path, error_with_path, normalize, parent_dir};
 pub use permissions::{UMASK, create_private_dir_all, create_private_file, write_private_file};
-pub use replace::{replace_and_sync, replace_file, replace_shared_file, replace_with};
+pub use replace::{remove_replaced_file, replace_and_sync, replace_file, replace_shared_file, replace_with};

@@ -2,7 +2,7 @@
 
 use std::fs;
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use crate::path::error_with_path;
 use crate::permissions::write_private;
@@ -21,7 +21,7 @@ pub fn replace_with(path: &Path, temp_path: &Path, create: impl FnOnce(&Path) ->
 
 /// Replaces a private file that has only one writer. The file is not synced.
 pub fn replace_file(path: &Path, bytes: &[u8]) -> io::Result<()> {
-    replace_with(path, &path.with_added_extension("new"), |temp_path| write_private(temp_path, bytes).map(drop))
+    replace_with(path, &single_writer_temp_path(path), |temp_path| write_private(temp_path, bytes).map(drop))
 }
 
 /// Like [`replace_file`], but several processes may replace the file concurrently.
@@ -32,9 +32,20 @@ pub fn replace_shared_file(path: &Path, bytes: &[u8]) -> io::Result<()> {
 
 /// Like [`replace_file`], but syncs the new contents before the rename. The parent directory is not synced.
 pub fn replace_and_sync(path: &Path, bytes: &[u8]) -> io::Result<()> {
-    replace_with(path, &path.with_added_extension("new"), |temp_path| {
+    replace_with(path, &single_writer_temp_path(path), |temp_path| {
         titan_platform::fs::sync(&write_private(temp_path, bytes)?)
     })
+}
+
+/// Removes a file that [`replace_file`] writes, and the temporary file that a killed writer may have left. Ignores
+/// errors, because neither file need exist.
+pub fn remove_replaced_file(path: &Path) {
+    let _ = fs::remove_file(path);
+    let _ = fs::remove_file(single_writer_temp_path(path));
+}
+
+fn single_writer_temp_path(path: &Path) -> PathBuf {
+    path.with_added_extension("new")
 }
 
 #[cfg(test)]

@@ -340,7 +340,7 @@ impl BatchProgress {
 
     /// Removes the progress file once no process is running the batch.
     pub fn remove(batch_dir: &Path) {
-        let _ = fs::remove_file(progress_path(batch_dir));
+        titan_fs::remove_replaced_file(&progress_path(batch_dir));
     }
 }
 

@@ -78,8 +78,7 @@ impl HandoverUploadFile {
 
 impl Drop for HandoverUploadFile {
     fn drop(&mut self) {
-        // The file does not exist if the upload was small.
-        let _ = std::fs::remove_file(&self.0);
+        titan_fs::remove_replaced_file(&self.0);
     }
 }
 

@@ -66,6 +66,20 @@ fn only_one_process_can_open_started_batch() {
 }
 
 #[test]
+fn open_removes_progress_file_that_killed_process_was_writing() {
+    let temp_dir = tempfile::tempdir().unwrap();
+    let store = BatchStore::new(temp_dir.path());
+    let batch = create_test_batch(temp_dir.path());
+    start_epoch(&batch, 1);
+    let stored_batch = store.resolve(batch.id().as_str()).unwrap();
+    drop(batch);
+    let partial_path = stored_batch.path.join("live.json.new");
+    fs::write(&partial_path, "{").unwrap();
+    let _opened = store.open(&stored_batch, &reject_legacy).unwrap();
+    assert!(!partial_path.exists());
+}
+
+#[test]
 fn finished_batch_keeps_outcome_and_removes_spool() {
     let temp_dir = tempfile::tempdir().unwrap();
     let store = BatchStore::new(temp_dir.path());
