@@ -2,7 +2,7 @@
 //!
 //! The script `generate` in each format's directory creates them. Their unfinished tasks block unless `$GO` is set.
 
-use std::fs;
+use std::fs::{self, File};
 use std::path::Path;
 
 use serde_json::Value;
@@ -16,12 +16,20 @@ pub(super) struct ReleasedBatch {
     pub(super) env: TestEnv,
     pub(super) batch_id: String,
     pub(super) specification: Value,
+    /// Dropped after `env`, which kills the remaining agents.
+    _fixture_lock: File,
 }
 
 impl ReleasedBatch {
+    /// Copies a fixture, once no other copy of it is open.
+    ///
+    /// All copies have the same batch secret, which names the agents' sockets on this machine. Two copies that were
+    /// resumed at once would therefore take over each other's agents.
     pub(super) fn open(format: u32, name: &str) -> Self {
         let env = TestEnv::new();
         let fixture_dir = Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("fixtures/format-{format}/{name}"));
+        let fixture_lock = File::open(&fixture_dir).unwrap();
+        fixture_lock.lock().unwrap();
         copy_dir(&fixture_dir.join("batches"), &env.batches_dir());
         if fixture_dir.join("work").exists() {
             copy_dir(&fixture_dir.join("work"), &env.path(""));
@@ -30,7 +38,8 @@ impl ReleasedBatch {
         let original_work_dir = format!("/tmp/titan-format-{format}/{name}");
         let specification =
             rewrite_work_dir(&batch_entry.path().join("specification"), &original_work_dir, &env.path(""));
-        Self { env, batch_id: batch_entry.file_name().into_string().unwrap(), specification }
+        let batch_id = batch_entry.file_name().into_string().unwrap();
+        Self { env, batch_id, specification, _fixture_lock: fixture_lock }
     }
 
     /// Runs titan with `BATCH` in `args` replaced by the batch ID. Sets `$GO`, so that no task blocks.
