@@ -30,6 +30,8 @@ mod released_format_4;
 #[cfg(target_os = "linux")]
 mod released_format_5;
 #[cfg(target_os = "linux")]
+mod released_format_6;
+#[cfg(target_os = "linux")]
 mod requests;
 #[cfg(target_os = "linux")]
 mod resume_settings;

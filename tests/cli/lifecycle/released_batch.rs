@@ -71,3 +71,23 @@ impl ReleasedBatch {
         assert!(report.contains(&format!("{completed_count} of ")), "{status}");
     }
 }
+
+/// Opens the batch whose host has stored the results of two of its three tasks. Also returns the results file.
+#[cfg(target_os = "linux")]
+pub(super) fn open_with_stored_results(format: u32) -> (ReleasedBatch, std::path::PathBuf) {
+    let fixture = ReleasedBatch::open(format, "stored-results");
+    let stored_cache =
+        Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("fixtures/format-{format}/stored-results/cache"));
+    copy_dir(&stored_cache, &fixture.env.home().join(".cache/titan"));
+    // Git does not preserve permissions, and an agent uses only a private cache.
+    let script = "chmod -R go= ~/.cache/titan && ls ~/.cache/titan/kept/*/results-*/*.complete";
+    let results_file = fixture.env.run_sh(script).assert_exit_code(0).stdout_text().trim().into();
+    (fixture, results_file)
+}
+
+#[cfg(target_os = "linux")]
+#[track_caller]
+pub(super) fn assert_has_all_outputs(fixture: &ReleasedBatch, stdout: &str) {
+    assert_eq!(stdout, "printed 1\nprinted 2\nprinted 3\n");
+    fixture.env.run_sh("for n in 1 2 3; do seq ${n}000 | cmp - out-$n || exit; done").assert_exit_code(0);
+}

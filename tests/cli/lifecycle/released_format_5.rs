@@ -1,10 +1,8 @@
 //! Compatibility with batches that Titan 0.5.0 stored in format 5, and with the results that its agents stored.
 
 use std::fs;
-use std::path::{Path, PathBuf};
 
-use super::released_batch::ReleasedBatch;
-use super::released_format_1::copy_dir;
+use super::released_batch::{ReleasedBatch, assert_has_all_outputs, open_with_stored_results};
 
 #[test]
 fn status_export_logs_and_report_read_every_fixture() {
@@ -35,33 +33,16 @@ fn reused_results_feed_the_resumed_task() {
     assert_eq!(fixture.env.read_text("second"), "1\n2\n");
 }
 
-/// Opens the batch whose host has stored the results of two of its three tasks. Also returns the results file.
-fn open_with_stored_results() -> (ReleasedBatch, PathBuf) {
-    let fixture = ReleasedBatch::open(5, "stored-results");
-    let stored_cache = Path::new(env!("CARGO_MANIFEST_DIR")).join("fixtures/format-5/stored-results/cache");
-    copy_dir(&stored_cache, &fixture.env.home().join(".cache/titan"));
-    // Git does not preserve permissions, and an agent uses only a private cache.
-    let script = "chmod -R go= ~/.cache/titan && ls ~/.cache/titan/kept/*/results-*/*.complete";
-    let results_file = fixture.env.run_sh(script).assert_exit_code(0).stdout_text().trim().into();
-    (fixture, results_file)
-}
-
-#[track_caller]
-fn assert_has_all_outputs(fixture: &ReleasedBatch, stdout: &str) {
-    assert_eq!(stdout, "printed 1\nprinted 2\nprinted 3\n");
-    fixture.env.run_sh("for n in 1 2 3; do seq ${n}000 | cmp - out-$n || exit; done").assert_exit_code(0);
-}
-
 #[test]
 fn results_that_host_stored_are_collected_without_rerunning() {
-    let (fixture, results_file) = open_with_stored_results();
+    let (fixture, results_file) = open_with_stored_results(5);
     assert!(fs::read(&results_file).unwrap().starts_with(b"TITANRS1"));
     assert_has_all_outputs(&fixture, &fixture.resume_expecting_starts(1));
 }
 
 #[test]
 fn damaged_result_without_checksums_runs_again() {
-    let (fixture, results_file) = open_with_stored_results();
+    let (fixture, results_file) = open_with_stored_results(5);
     let mut bytes = fs::read(&results_file).unwrap();
     // Only the output file of the second task has this line.
     let offset = bytes.windows(5).position(|window| window == b"1999\n").unwrap();
