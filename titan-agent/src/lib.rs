@@ -7,7 +7,7 @@
 //! Each module depends only on modules in earlier layers.
 //!
 //! 1. Process and host utilities: `version` (build IDs), `env_vars` (internal environment variables), [`addresses`] (IP
-//!    addresses), `poll`, `suspension` (time spent suspended) and `panics`.
+//!    addresses), `poll`, `suspension` (time spent suspended), `units` and `panics`.
 //! 2. Decision logic without I/O: [`admission`] decides which manager to accept, and [`core`] is the state machine that
 //!    starts and stops attempts.
 //! 3. Resources: [`gpu`] (GPU detection and assignment) and `capacity` (limits on concurrent tasks).
@@ -39,6 +39,7 @@ mod scratch;
 pub mod serve;
 mod slot_pool;
 mod suspension;
+mod units;
 mod version;
 
 pub use kernel_executor::PRECOMPUTED_VARIABLE;

@@ -196,7 +196,7 @@ pub(crate) struct ScheduleOptions {
     #[arg(long, value_name = "TIME", value_parser = parse_duration, allow_hyphen_values = true, global = true)]
     pub(crate) retry_wait: Option<Duration>,
     /// Speculative execution: auto or off. With auto, idle slots at the end of a batch run second copies of the
-    /// slowest tasks, if those tasks are safe to run twice [default: auto]
+    /// slowest tasks of kernels and of commands with --rerun anytime [default: auto]
     #[arg(long, value_name = "MODE", value_parser = parse_speculate, global = true)]
     pub(crate) speculate: Option<bool>,
 }

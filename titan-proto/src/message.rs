@@ -366,8 +366,9 @@ pub enum FailureCause {
     /// The attempt was checkpointed and stopped, because the host's allocation is about to expire or the agent is
     /// draining. The task is requeued.
     Preempted,
-    /// The task failed on a full disk, and the agent has since evicted caches from it. The task is requeued. An agent
-    /// reports this at most once for each task. Since version 11.
+    /// The task failed on a full disk, and the agent has since evicted caches from it. An idempotent task is requeued,
+    /// and for any other this counts like [`Self::Task`]. An agent reports this at most once for each task. Since
+    /// version 11.
     CacheEvicted,
 }
 

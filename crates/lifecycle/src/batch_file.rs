@@ -1,7 +1,7 @@
 //! Builds a batch from a batch file.
 
 use std::cell::LazyCell;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::{OsStr, OsString};
 use std::fs;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
@@ -10,6 +10,7 @@ use std::path::Path;
 use titan_config::Error;
 use titan_config::toml_file::ErrorCollector;
 use titan_engine::tasks::kernel_array::{KernelArray, KernelJobError};
+use titan_proto::files::BlobId;
 use titan_spec::batch::job::EnvVar;
 use titan_spec::batch::{Batch, BatchFileInfo, BatchKind, Job, RunSpec};
 use titan_spec::batch_file::select::{self, SelectError};
@@ -50,8 +51,11 @@ pub fn load(batch: Batch, request: &BatchFileRequest<'_>) -> Result<Batch, Lifec
     let mut file = batch_file::read(request.path, &request.context)?;
     let variables = request.context.variables.iter().map(|(name, value)| format!("--set={name}={value}"));
     let env = request.env.iter().map(env_argument);
-    let file_info =
-        BatchFileInfo { arguments: variables.chain(env).collect(), ..file.info(request.path, request.display_path) };
+    let file_info = BatchFileInfo {
+        arguments: variables.chain(env).collect(),
+        env_hash: hash_env(&request.env),
+        ..file.info(request.path, request.display_path)
+    };
     let root = fs::canonicalize(&file.base_dir)
         .map_err(|source| LifecycleError::BaseDirMissing { path: file.base_dir.clone(), source })?;
     let mut batch = Batch { name: file.name.clone(), kind: BatchKind::File(file_info), root, ..batch };
@@ -113,4 +117,12 @@ fn env_argument(EnvVar { name, value }: &EnvVar) -> String {
     } else {
         format!("--env={}={}", name.display(), value.display())
     }
+}
+
+/// Hashes the values that tasks get, in whichever order the user has set them.
+fn hash_env(env: &[EnvVar]) -> Option<BlobId> {
+    let values: BTreeMap<&[u8], Vec<u8>> =
+        env.iter().map(|variable| (&variable.name[..], variable.value.expand_text(&[], 1))).collect();
+    let parts = values.iter().flat_map(|(name, value)| [*name, b"=", &value[..], b"\0"]);
+    (!env.is_empty()).then(|| BlobId::of_parts(parts))
 }

@@ -18,7 +18,7 @@
 //! - [`handle`] finds and inspects a stored batch. [`control`], [`cancel`], [`detach`] and [`discard`] modify it.
 //! - [`reader`] reads a batch's tasks and output, wherever it runs.
 //! - [`inputs`] snapshots the inputs. [`related_batches`] finds other batches of the same file, and
-//!   [`records`] remembers their results.
+//!   [`records`] remembers their results. [`overlap`] keeps two batches from doing the same work at once.
 //! - [`kernel`] validates a kernel run, [`output_paths`] the paths that options name, and [`scripts`] shell scripts.
 //!   [`streamed_values`] checks the values that arrive during a run.
 //! - [`environment`] compares the variables of a resume with those of the start. [`limits`] changes its task limits.
@@ -52,6 +52,7 @@ pub mod logs;
 mod monitor;
 pub mod output_files;
 pub mod output_paths;
+mod overlap;
 mod reader;
 pub mod records;
 mod recover;
@@ -71,7 +72,7 @@ pub use limits::TaskLimits;
 pub use monitor::BatchMonitor;
 pub use reader::BatchReader;
 pub use recover::RecoveryGoal;
-pub use resume::{ResumeOptions, ResumeOutcome, default_batch_to_resume};
+pub use resume::{ResumeOptions, ResumeOutcome, can_resume_by_default};
 pub use run::{BatchRun, FinishedRun, OpenBatch, RunMode};
 pub use start::{NewBatch, StartOptions, check, plan};
 pub use titan_control::selection::FileLists;

@@ -1,8 +1,8 @@
-//! Finds other batches of the same batch file, to reuse their durations and to warn about conflicting outputs.
+//! Finds other batches of the same batch file, to reuse their durations and to warn about newer runs.
 
 use titan_config::text::pluralize;
 use titan_proto::id::BatchId;
-use titan_spec::batch::{Batch, BatchFileInfo, BatchKind, Job};
+use titan_spec::batch::{Batch, BatchFileInfo, BatchKind};
 use titan_store::end_marker::BatchLifecycle;
 use titan_store::owner::BatchOwner;
 use titan_store::view::BatchOverview;
@@ -69,34 +69,20 @@ pub(crate) fn suggest_reuse(batch: &Batch, store: &BatchStore, frontend: &dyn Fr
     }
 }
 
-/// Warns about other batches of the same file, which write the same outputs as `batch`: those that are running, and, if
-/// `batch` is being resumed, those newer than `resumed_id`.
-pub(crate) fn warn_about_conflicts(
-    batch: &Batch,
-    store: &BatchStore,
-    resumed_id: Option<&BatchId>,
-    frontend: &dyn Frontend,
-) {
+/// Warns about the batches of the same file that are newer than the one that is being resumed.
+pub(crate) fn warn_about_newer_runs(batch: &Batch, store: &BatchStore, resumed_id: &BatchId, frontend: &dyn Frontend) {
     let BatchKind::File(file) = &batch.kind else { return };
     if batch.output.verbosity.is_quiet() {
         return;
     }
-    let file_name = file.display_path.display();
-    // Batches are listed newest first, so all those before the resumed batch are newer.
-    let mut is_newer = resumed_id.is_some();
-    for (StoredBatch { id, path, .. }, _) in find(batch, store, frontend) {
-        if Some(&id) == resumed_id {
-            is_newer = false;
-        } else if let Some(process) = BatchOwner::detect(&path).process() {
-            let has_outputs = batch.jobs.iter().any(Job::has_output_files);
-            let consequence = if has_outputs { "; both batches write the same outputs" } else { "" };
-            frontend.warn(&format!("{process} is already running {file_name} as batch {id}{consequence}"));
-        } else if is_newer {
-            frontend.warn(&format!(
-                "batch {id} is a newer run of {file_name}; the remaining tasks of the resumed batch will save their outputs \
-                 beside the newer ones"
-            ));
-        }
+    // Batches are listed newest first.
+    for (newer, _) in find(batch, store, frontend).take_while(|(other, _)| other.id != *resumed_id) {
+        frontend.warn(&format!(
+            "batch {} is a newer run of {}; the remaining tasks of the resumed batch will save their outputs beside \
+             the newer ones",
+            newer.id,
+            file.display_path.display()
+        ));
     }
 }
 
@@ -156,21 +142,5 @@ mod tests {
         inherit_durations(&mut batch, &store, &Warnings::default());
         let BatchKind::File(file) = batch.kind else { panic!("expected a batch file") };
         assert_eq!(file.earlier_durations_us, [("a".to_owned(), 1)].into());
-    }
-
-    #[test]
-    fn running_batch_of_same_file_causes_warning_unless_it_is_the_resumed_one() {
-        let dir = tempfile::tempdir().unwrap();
-        let store = BatchStore::new(dir.path());
-        let batch = batch_of_file(Path::new("/p/b.toml"));
-        let running = start(&store, batch.clone());
-        let warnings = |resumed_id| {
-            let frontend = Warnings::default();
-            warn_about_conflicts(&batch, &store, resumed_id, &frontend);
-            frontend.0.into_inner().unwrap()
-        };
-        let [warning] = &warnings(None)[..] else { panic!("expected one warning") };
-        assert!(warning.contains(&format!("already running b.toml as batch {}", running.id())), "{warning}");
-        assert_eq!(warnings(Some(running.id())), Vec::<String>::new());
     }
 }

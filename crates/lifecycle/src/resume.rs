@@ -10,19 +10,19 @@ use titan_manager::journal::RecoveredState;
 use titan_proto::id::JobId;
 use titan_spec::batch::{Batch, JobValues};
 use titan_spec::hosts::{HostSelection, Reselection};
+use titan_store::StoredBatch;
 use titan_store::dir::BatchDir;
 use titan_store::end_marker::{BatchLifecycle, EndMarker};
 use titan_store::owner::BatchOwner;
 use titan_store::saved_pipe::SavedPipe;
 use titan_store::values::read_error;
-use titan_store::{BatchStore, StoredBatch};
 
 use crate::error::LifecycleError;
 use crate::handle::BatchHandle;
 use crate::inputs::{self, InputVersion};
 use crate::limits::TaskLimits;
 use crate::run::{OpenBatch, RunMode};
-use crate::{environment, kernel, known_hosts, records, related_batches};
+use crate::{environment, kernel, known_hosts, overlap, records, related_batches};
 
 #[derive(Debug, Default)]
 pub struct ResumeOptions {
@@ -86,6 +86,9 @@ impl BatchHandle {
             batch.output.on_finish = None;
         }
         self.check_project_dirs(batch, "resume")?;
+        if !recovered.is_cancel_requested {
+            overlap::check_batch_file(batch, Some(&stored.id), &store, frontend)?;
+        }
         let previous_hosts = batch.cluster.hosts.clone();
         match options.hosts {
             Some(hosts) => hosts.apply_to(batch),
@@ -119,7 +122,7 @@ impl BatchHandle {
                 "warning: a later batch has continued this job log; its tasks may be run or printed again",
             );
         }
-        related_batches::warn_about_conflicts(batch, &store, Some(&stored.id), &**frontend);
+        related_batches::warn_about_newer_runs(batch, &store, &stored.id, &**frontend);
         if batch.settings.reuse_results {
             open_batch.engine_options.record = records::open_for_run(batch, &store, &**frontend);
         }
@@ -150,20 +153,19 @@ impl BatchHandle {
     }
 }
 
-/// Returns the newest batch that is unfinished, but not running, detached or continued by another batch. With
-/// `retry_failed`, it may also have finished with tasks to retry.
-pub fn default_batch_to_resume(store: &BatchStore, retry_failed: bool) -> Option<StoredBatch> {
-    let is_idle = |batch: &StoredBatch| matches!(BatchOwner::detect(&batch.path), BatchOwner::Unowned);
+/// Returns true if a batch is unfinished, but not running, detached or continued by another batch. With `retry_failed`,
+/// it may also have finished with tasks to retry.
+pub fn can_resume_by_default(batch: &StoredBatch, retry_failed: bool) -> bool {
+    let is_idle = matches!(BatchOwner::detect(&batch.path), BatchOwner::Unowned);
     let has_tasks_to_retry = |EndMarker { state, completion, .. }: EndMarker| {
         let has_failures =
             state == BatchLifecycle::Failed || completion.reason == FinishReason::DoneWithInheritedFailures;
         retry_failed && has_failures && completion.failed + completion.cancelled > 0
     };
-    store
-        .list()
-        .into_iter()
-        .filter(|batch| is_idle(batch) && !batch.is_continued())
-        .find(|batch| EndMarker::read(&batch.path).is_none_or(has_tasks_to_retry) && !batch.is_embedded())
+    is_idle
+        && !batch.is_continued()
+        && EndMarker::read(&batch.path).is_none_or(has_tasks_to_retry)
+        && !batch.is_embedded()
 }
 
 /// Reopens the saved copy of the pipe from which the batch read its values. Does nothing if the batch had no such pipe,

@@ -22,7 +22,7 @@ use crate::frontend::Frontend;
 use crate::handle::BatchHandle;
 use crate::logs::LogMode;
 use crate::run::{OpenBatch, RunMode};
-use crate::{environment, inputs, kernel, output_paths, records, related_batches, scripts, streamed_values};
+use crate::{environment, inputs, kernel, output_paths, overlap, records, related_batches, scripts, streamed_values};
 
 #[derive(Default)]
 pub struct StartOptions<'a> {
@@ -47,6 +47,7 @@ impl NewBatch {
         frontend: Arc<dyn Frontend>,
     ) -> Result<Self, LifecycleError> {
         let store = BatchStore::locate(options.batch_dir)?.with_removal_hook(records::save_before_removal);
+        let start_lock = overlap::check_batch_file(&batch, None, &store, &frontend)?;
         inspect(&batch, &store, &options, &*frontend)?;
         related_batches::inherit_durations(&mut batch, &store, &*frontend);
         let record = records::open_for_run(&batch, &store, &*frontend);
@@ -66,6 +67,7 @@ impl NewBatch {
             Some(_) => (RunMode::Ephemeral, store.create_ephemeral(secret, retention)?),
             None => (RunMode::New, store.create(&specification, retention)?),
         };
+        drop(start_lock);
         environment::record(&specification.batch, &directory).map_err(LifecycleError::Write)?;
         let value_observer = streamed_values::observer(&specification.batch, Arc::clone(&frontend));
         Ok(Self(OpenBatch {
@@ -135,7 +137,6 @@ fn inspect(
     frontend: &dyn Frontend,
 ) -> Result<(), Error> {
     output_paths::check_distinct(batch)?;
-    related_batches::warn_about_conflicts(batch, store, None, frontend);
     kernel::warn_about_missing_encoder(batch, frontend);
     if options.suggest_reuse {
         related_batches::suggest_reuse(batch, store, frontend);

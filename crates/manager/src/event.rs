@@ -157,13 +157,42 @@ pub struct JobSpec {
     pub service: Option<ServiceSpec>,
 }
 
+/// Whether tasks store data in a service that a restart would lose. It is stored as the value of the key `stateful`.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(from = "Option<bool>", into = "Option<bool>")]
+pub enum ServiceState {
+    /// A replica may restart or move at any time.
+    #[default]
+    Stateless,
+    /// A replica that tasks have used does not restart, unless those tasks run again too.
+    Stateful,
+    /// A replica that tasks have used does not restart, and those tasks do not run again.
+    Undeclared,
+}
+
+impl From<Option<bool>> for ServiceState {
+    fn from(is_stateful: Option<bool>) -> Self {
+        match is_stateful {
+            Some(false) => Self::Stateless,
+            Some(true) => Self::Stateful,
+            None => Self::Undeclared,
+        }
+    }
+}
+
+impl From<ServiceState> for Option<bool> {
+    fn from(state: ServiceState) -> Self {
+        (state != ServiceState::Undeclared).then_some(state == ServiceState::Stateful)
+    }
+}
+
 /// Settings of a job that is a service. The job's tasks are the replicas.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ServiceSpec {
     /// Number of replicas that must be ready before dependent tasks start.
     pub min_ready: u32,
-    /// Whether tasks store data in the service. The data is lost when a replica restarts.
-    pub is_stateful: bool,
+    /// Whether a replica that tasks have used may restart.
+    pub state: ServiceState,
     /// Services whose addresses the replicas receive at startup. If one of these addresses changes, the replicas are
     /// restarted.
     pub referenced_services: Vec<JobId>,
@@ -273,7 +302,7 @@ pub enum ManagerEvent {
     /// Replaces the set of draining hosts; the empty set ends draining.
     ///
     /// A draining host gets no new attempts, and its queued attempts are taken back. Its replicas move to other hosts
-    /// once no running task uses them, except for those of stateful services.
+    /// once no running task uses them, except for those that may hold data.
     Drain { hosts: BTreeSet<HostId> },
     /// Sets which tasks may not start, because too much output of earlier tasks is still waiting to be printed to
     /// Titan's stdout.

@@ -83,7 +83,7 @@ pub use effect::{
 };
 pub use event::{
     AGENT_LABELS, Allocation, CachedBytes, HostId, JobDependency, JobSpec, LabelConstraint, ManagerEvent, RerunPolicy,
-    ResourceRequest, ServiceSpec, WorkerCapacity, WorkerId,
+    ResourceRequest, ServiceSpec, ServiceState, WorkerCapacity, WorkerId,
 };
 pub use explanation::Explanation;
 pub use id::TaskIdSource;
@@ -91,6 +91,7 @@ pub use join::{KeyColumn, KeyJoin, KeyJoins, KeyedRows};
 pub use manager::{DependencyWait, LeaseWait, Manager, ReplicaView, WorkerView};
 pub use row_limits::{MemoryRaise, RowError, RowLimitSource, RowLimits, SharedRowLimits};
 pub use saved_state::SavedState;
+pub use state::fencing::LEASE_GRACE_PERIOD;
 pub use status::{TaskCounts, TaskLifecycle};
 pub use task_durations::MAX_QUEUE_DEPTH;
 pub use worker::WorkerHealth;

@@ -53,7 +53,7 @@
 //! A batch is stored as JSON instead of as command-line arguments, so that options can change between releases. New
 //! fields have defaults. On resume, tasks are regenerated from the JSON and checked against a hash in the journal.
 //!
-//! The current batch format is 6. The CLI converts batches in format 1, and [`specification`] migrates format 2.
+//! The current batch format is 7. The CLI converts batches in format 1, and [`specification`] migrates format 2.
 //! Formats 4 to 6 each add kinds of journal entries. A Raft leader omits those entries for a batch of an earlier
 //! format, because the other replicas may not understand them.
 
@@ -111,7 +111,7 @@ use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use titan_config::Error;
 use titan_config::cluster::StateOptions;
@@ -131,6 +131,9 @@ use specification::{BatchHeader, BatchSpecification, LegacyConverter};
 
 /// Lock file held while batches are created or pruned, so that a new batch is not pruned before it is locked.
 const STORE_LOCK_FILE: &str = ".lock";
+
+/// Lock file held from the check for overlapping runs of a batch file until the new batch is locked.
+const START_LOCK_FILE: &str = ".start-lock";
 
 /// The directory that holds all batches.
 #[derive(Debug, Clone)]
@@ -203,6 +206,13 @@ impl BatchStore {
         } else {
             self.dir.join(".records")
         }
+    }
+
+    /// Waits until no other process is deciding whether its batch may start, and returns the lock.
+    pub fn lock_starts(&self) -> io::Result<fs::File> {
+        create_private_dir_all(&self.dir)?;
+        let lock = open_lock_file(&self.dir.join(START_LOCK_FILE))?;
+        lock.lock().map(|()| lock)
     }
 
     /// Creates a new batch. Also prunes expired batches and the temporary files of killed processes.
@@ -382,6 +392,12 @@ impl StoredBatch {
             }
             BatchOwner::Unowned => false,
         }
+    }
+
+    /// Returns a lower limit on the time since a local manager was last active. Such a manager replaces the progress
+    /// file every second, which modifies the directory.
+    pub fn idle_time(&self) -> Duration {
+        removal::age_since(fs::metadata(&self.path).and_then(|metadata| metadata.modified()).ok())
     }
 
     /// Reads the batch's specification, without taking the batch lock.

@@ -29,7 +29,7 @@ const MAGIC: &[u8] = b"TITANSP";
 /// The current body version.
 const BODY_VERSION: u8 = 2;
 /// The current batch format.
-const BATCH_FORMAT: u8 = 6;
+const BATCH_FORMAT: u8 = 7;
 /// Size of the length and CRC-32 that precede each section.
 const SECTION_PREFIX_BYTES: usize = 12;
 const MAX_HEADER_BYTES: usize = 64 << 10;
@@ -139,7 +139,7 @@ impl BatchSpecification {
         match format {
             None => keep_rendering_behavior(&mut batch, &[FORMAT_2, FORMAT_3]),
             Some(3) => keep_rendering_behavior(&mut batch, &[FORMAT_3]),
-            // Formats 5 and 6 only add journal entries, and keys whose defaults suit earlier batches.
+            // Formats 5 to 7 only add journal entries, and keys whose defaults suit earlier batches.
             Some(4..=BATCH_FORMAT) => {}
             Some(_) => return None,
         }

@@ -209,6 +209,6 @@ fn service_settings(plan: &JobPlan) -> ServiceSettings {
         liveness: None,
         stop_signal: libc::SIGTERM,
         stop_timeout: STOP_TIMEOUT + plan.shutdown_delay.unwrap_or_default(),
-        is_stateful: false,
+        state: titan_manager::ServiceState::Stateless,
     }
 }

@@ -45,9 +45,10 @@ impl MaterializeError {
 
     pub(crate) fn into_outcome(self, host_name: &str) -> AttemptOutcome {
         let hint = if self.is_disk_full() {
-            " (to put task directories on another disk, set 'scratch' for the host in the cluster file)"
+            let note = super::retained::full_disk_note();
+            format!("{note} (to put task directories on another disk, set 'scratch' for the host in the cluster file)")
         } else {
-            ""
+            String::new()
         };
         match self {
             Self::OriginalMissing { original } => {

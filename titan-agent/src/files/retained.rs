@@ -8,7 +8,7 @@ use std::fs::{self, DirBuilder, File, Permissions};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{DirBuilderExt, PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 use std::{fmt, io};
 
@@ -24,6 +24,7 @@ use super::changes::{ChangeRole, FileChange};
 use super::eviction::CacheEvictor;
 use super::materialize;
 use super::walk::walk;
+use crate::units::format_bytes;
 
 const CACHE_SUBDIR: &str = "kept";
 /// Maximum total size of the retained files on a host.
@@ -94,6 +95,16 @@ pub(crate) fn result_files(rendezvous_name: &str) -> impl Iterator<Item = PathBu
 
 fn results_dir_name(rendezvous_name: &str) -> String {
     format!("results-{rendezvous_name}")
+}
+
+/// Returns a suffix for an error about a full disk, with the size of the retained files. It is empty if there are none.
+pub(crate) fn full_disk_note() -> &'static str {
+    // Any number of tasks may fail, so the files are measured only once.
+    static NOTE: OnceLock<String> = OnceLock::new();
+    NOTE.get_or_init(|| match cache::subdirectory_entries(CACHE_SUBDIR).map(|dir| accounted_dir_bytes(&dir)).sum() {
+        0 => String::new(),
+        bytes => format!("; the host keeps {} of task files for 'titan fetch' or 'titan clean'", format_bytes(bytes)),
+    })
 }
 
 /// Deletes the files of batches that are older than [`MAX_AGE`].
@@ -210,13 +221,14 @@ pub(crate) fn summarize(attempt_key: AttemptKey, changes: &[FileChange]) -> Opti
     })
 }
 
+fn accounted_dir_bytes(dir: &Path) -> u64 {
+    let mut bytes = 0;
+    walk(dir, |_, metadata| bytes += metadata.len().max(MIN_ACCOUNTED_BYTES));
+    bytes
+}
+
 impl RetainedUsage {
     fn measure(retained_dir: PathBuf, batch_key: u64, max_bytes: u64) -> Self {
-        let dir_bytes = |dir: &Path| {
-            let mut bytes = 0;
-            walk(dir, |_, metadata| bytes += metadata.len().max(MIN_ACCOUNTED_BYTES));
-            bytes
-        };
         let mut other_batches: Vec<PathBuf> = cache::dir_entries(&retained_dir).collect();
         let mut batch_dir = retained_dir;
         batch_dir.push(format!("{batch_key:016x}"));
@@ -227,11 +239,11 @@ impl RetainedUsage {
         let other_batches = other_batches
             .into_iter()
             .map(|dir| {
-                let size_bytes = dir_bytes(&dir);
+                let size_bytes = accounted_dir_bytes(&dir);
                 (dir, size_bytes)
             })
             .collect();
-        Self { batch_bytes: dir_bytes(&batch_dir), batch_dir, max_bytes, other_batches }
+        Self { batch_bytes: accounted_dir_bytes(&batch_dir), batch_dir, max_bytes, other_batches }
     }
 
     fn total_bytes(&self) -> u64 {

@@ -1,16 +1,18 @@
 //! Keeps the host's caches from taking the disk space that a command needs.
 //!
 //! Once a command has its own copy of its inputs, their blobs become evictable. A command that fills the disk faster
-//! than the caches shrink runs once more, without using up a retry.
+//! than the caches shrink fails, and the manager decides whether it may run again.
 
 use std::collections::BTreeSet;
 use std::sync::Mutex;
 
 use titan_platform::sync::lock;
 use titan_proto::id::{JobId, TaskId};
+use titan_proto::message::{AttemptOutcome, FailureCause};
 
-use crate::files::StagedInputs;
+use super::attempt::CommandAttempt;
 use crate::files::eviction::{CacheEvictor, EvictionMark, ReportedShortage};
+use crate::files::{StagedInputs, retained};
 
 /// How much of the end of stderr is searched for a message about disk space.
 const STDERR_TAIL_BYTES: usize = 4 << 10;
@@ -20,14 +22,22 @@ const STDERR_TAIL_BYTES: usize = 4 << 10;
 pub(super) struct DiskSpaceGuard {
     /// The jobs with shared inputs of which a task has started.
     started_jobs: Mutex<BTreeSet<JobId>>,
-    /// The tasks that have had their rerun.
-    rerun_tasks: Mutex<BTreeSet<TaskId>>,
+    /// The tasks for which caches were evicted after a failure.
+    relieved_tasks: Mutex<BTreeSet<TaskId>>,
 }
 
 /// The evidence of whether one command has lacked disk space.
 pub(super) struct DiskSpaceWatch {
     start_mark: EvictionMark,
     stderr_tail: Vec<u8>,
+}
+
+/// The lack of disk space that has made a command fail.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Shortage {
+    /// Caches have been evicted since the command started, so it may now succeed.
+    Relieved,
+    Remaining,
 }
 
 impl DiskSpaceGuard {
@@ -47,7 +57,7 @@ impl DiskSpaceGuard {
             let is_first_task = lock(&self.started_jobs).insert(task.job);
             evictor.set_spare_pin((!is_first_task).then_some(pin));
         }
-        if lock(&self.rerun_tasks).contains(&task) {
+        if lock(&self.relieved_tasks).contains(&task) {
             evictor.evict_for_task(ReportedShortage::DiskFull, evictor.mark());
         } else {
             evictor.keep_headroom(0);
@@ -55,9 +65,26 @@ impl DiskSpaceGuard {
         DiskSpaceWatch { start_mark: evictor.mark(), stderr_tail: Vec::new() }
     }
 
-    /// Evicts caches if a failed command has lacked disk space. Returns true if its task should run again.
-    pub(super) fn grant_rerun(&self, evictor: &CacheEvictor, task: TaskId, watch: &DiskSpaceWatch) -> bool {
-        evictor.evict_for_task(watch.reported_shortage(), watch.start_mark) && lock(&self.rerun_tasks).insert(task)
+    /// Evicts caches if a failed command has lacked disk space. Returns `None` if there is no sign of that.
+    pub(super) fn relieve(&self, evictor: &CacheEvictor, task: TaskId, watch: &DiskSpaceWatch) -> Option<Shortage> {
+        let reported_shortage = watch.reported_shortage();
+        if evictor.evict_for_task(reported_shortage, watch.start_mark) && lock(&self.relieved_tasks).insert(task) {
+            return Some(Shortage::Relieved);
+        }
+        (reported_shortage != ReportedShortage::None).then_some(Shortage::Remaining)
+    }
+}
+
+impl Shortage {
+    /// Adds the shortage to the outcome of the attempt that it has failed.
+    pub(super) fn explain(self, outcome: &mut AttemptOutcome, attempt: &CommandAttempt) {
+        let AttemptOutcome::Failed { reason, cause: cause @ FailureCause::Task, .. } = outcome else { return };
+        reason.push_str(retained::full_disk_note());
+        if self == Self::Relieved {
+            *cause = FailureCause::CacheEvicted;
+            attempt
+                .warn("a task failed on a full disk, so Titan cleared its caches and that attempt's files".to_owned());
+        }
     }
 }
 

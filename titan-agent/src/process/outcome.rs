@@ -13,9 +13,10 @@ use titan_proto::message::{AttemptOutcome, FailureCause, ResultSummary};
 use super::attempt::CommandAttempt;
 use super::checkpoint::CheckpointSummary;
 use super::service::ServiceReplica;
-use super::{resources, spawn};
+use super::spawn;
 use crate::attempt_events::timeout_message;
 use crate::core::AttemptCompletion;
+use crate::units::format_bytes;
 
 /// Time within which a shutdown or a scheduler signals the agent after it has signaled a task.
 const SIGNAL_SPREAD: Duration = Duration::from_millis(200);
@@ -40,8 +41,6 @@ pub(super) enum TerminationReason {
     MemoryLimitExceeded { used_bytes: u64 },
     /// The OOM killer killed the task because the host ran out of memory.
     HostOutOfMemory,
-    /// The task failed on a full disk, and caches have been evicted since it started.
-    CacheEvicted,
     /// Output that was buffered on disk could not be read back.
     OutputLost,
     /// The task's stdin was incomplete, a declared output could not be collected, or a worker gave no valid status.
@@ -96,9 +95,6 @@ pub(super) fn determine_outcome(
             "killed by the OOM killer: {} ran out of memory (reserve it with --memory, or 'memory' in a batch file)",
             attempt.host.name
         )),
-        Some(TerminationReason::CacheEvicted) => {
-            AttemptOutcome::Failed { reason: String::new(), cause: FailureCause::CacheEvicted, result: None }
-        }
         Some(TerminationReason::OutputLost) => AttemptOutcome::host_degraded(format!(
             "the task's stdout or stderr was lost because of a disk error on {}",
             attempt.host.name
@@ -121,11 +117,8 @@ pub(super) fn determine_outcome(
         }
         Some(TerminationReason::MemoryLimitExceeded { used_bytes }) => {
             let limit_bytes = attempt.job.spec.memory_bytes;
-            let usage = if *used_bytes > limit_bytes { resources::format_bytes(*used_bytes) } else { "all".to_owned() };
-            task_failure(format!(
-                "killed: memory limit exceeded (used {usage} of {})",
-                resources::format_bytes(limit_bytes)
-            ))
+            let usage = if *used_bytes > limit_bytes { format_bytes(*used_bytes) } else { "all".to_owned() };
+            task_failure(format!("killed: memory limit exceeded (used {usage} of {})", format_bytes(limit_bytes)))
         }
         None => match process_exit {
             Some(ProcessExit { exit_code: Some(0), .. }) if attempt.replica.is_none() => {

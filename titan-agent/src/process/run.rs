@@ -293,15 +293,11 @@ impl RunningCommand {
             None => !has_succeeded,
             Some(termination) => matches!(termination, TerminationReason::IoFailed { .. }),
         };
-        let host = &attempt.host;
-        if has_failed_by_itself
-            && attempt.replica.is_none()
-            && host.disk_space.grant_rerun(&host.scratch.evictor, attempt.task, &self.disk_space)
-        {
-            attempt
-                .warn("a task failed on a full disk, so Titan cleared its caches and runs the task again".to_owned());
-            termination = Some(TerminationReason::CacheEvicted);
-        }
+        let shortage = if has_failed_by_itself && attempt.replica.is_none() {
+            attempt.host.disk_space.relieve(&attempt.host.scratch.evictor, attempt.task, &self.disk_space)
+        } else {
+            None
+        };
         // An attempt that is already cancelled does not wait for its stdout and stderr to be flushed.
         let was_capture_interrupted = !are_pipes_drained
             || (termination != Some(TerminationReason::Cancelled)
@@ -315,12 +311,16 @@ impl RunningCommand {
         let has_failed = !has_succeeded || termination.is_some();
         let checkpoint_summary =
             self.checkpoint_thread.take().map(|thread| thread.finish(has_failed)).unwrap_or_default();
-        determine_outcome(
+        let mut completion = determine_outcome(
             attempt,
             self.process.working_dir.as_deref(),
             termination.as_ref(),
             &CommandRunSummary { wall_time, checkpoint_summary, exit_info },
-        )
+        );
+        if let (Some(shortage), AttemptCompletion::CommandFinished { outcome, .. }) = (shortage, &mut completion) {
+            shortage.explain(outcome, attempt);
+        }
+        completion
     }
 
     /// Returns true if all processes of the task have exited. Must be called after the root process has exited.

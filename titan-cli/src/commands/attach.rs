@@ -25,8 +25,8 @@ use titan_store::view::BatchView;
 use titan_store::{BatchStore, StoredBatch, lock, saved_output};
 use tokio::sync::oneshot;
 
-use super::frontend;
 use super::status::report_still_running;
+use super::{frontend, target};
 use crate::exit::{self, CliError};
 use crate::host_options::HostOptions;
 use crate::options::StorageOptions;
@@ -39,7 +39,7 @@ use crate::{background, stdio};
 #[derive(Debug, Args)]
 #[command(after_help = ATTACH_EXAMPLES)]
 pub(crate) struct AttachArgs {
-    /// Batch ID, ID prefix or name [default: the most recent detached batch]
+    /// Batch ID, ID prefix or name [default: the most recent detached batch of this directory]
     #[arg(value_name = "BATCH")]
     batch: Option<String>,
     /// Print only task output, without progress or messages
@@ -86,10 +86,12 @@ pub(super) fn run(args: &AttachArgs) -> Result<u8, CliError> {
             BatchHandle::adopt(&store, &cluster, args.batch.as_deref().unwrap_or_default(), frontend::terminal())?
                 .stored
         }
-        Some(selector) => store.resolve(selector)?,
+        Some(selector) => target::resolve(&store, selector)?,
         // Default to the detached batch that was started or resumed most recently.
         None => {
-            store.list().into_iter().filter(background::is_detached).max_by_key(last_locked_at).ok_or_else(|| {
+            let mut batches: Vec<StoredBatch> = store.list().into_iter().filter(background::is_detached).collect();
+            batches.sort_by_cached_key(|batch| std::cmp::Reverse(last_locked_at(batch)));
+            target::choose(&batches, "detached batch")?.ok_or_else(|| {
                 let hint = format!("start one with --detach, or list all batches with: {}", store.command("batches"));
                 CliError::with_hint(exit::USAGE, "no detached batch found", hint)
             })?
@@ -98,9 +100,6 @@ pub(super) fn run(args: &AttachArgs) -> Result<u8, CliError> {
     // A `titan attach` in the background is the download process of another viewer.
     if background::is_background_process() {
         return download(&frontend::batch_handle(batch));
-    }
-    if args.batch.is_none() && !args.quiet {
-        frontend::announce_other_directory(&batch);
     }
     if args.batch.is_none() && args.hosts.is_empty() {
         announce_skipped_batch(&store, &batch, args.quiet);
@@ -144,7 +143,8 @@ pub(super) fn run(args: &AttachArgs) -> Result<u8, CliError> {
 /// Names the default batch if a newer one is not detached, so that old results are not mistaken for new ones. An
 /// unfinished batch may be one whose `--detach` was interrupted, which matters even with `--quiet`.
 fn announce_skipped_batch(store: &BatchStore, batch: &StoredBatch, is_quiet: bool) {
-    let mut newer_batches = store.list().into_iter().take_while(|other| other.id != batch.id);
+    let mut newer_batches =
+        store.list().into_iter().take_while(|other| other.id != batch.id).filter(target::is_in_current_dir);
     let is_skipped =
         |other: &StoredBatch| !background::is_detached(other) && (!is_quiet || EndMarker::read(&other.path).is_none());
     if let Some(skipped) = newer_batches.find(is_skipped) {

@@ -5,9 +5,9 @@ use serde_json::json;
 use titan_config::templates::shell::quote_for_message;
 use titan_config::text::shorten;
 use titan_lifecycle::BatchHandle;
-use titan_store::{BatchStore, StoredBatch};
+use titan_store::BatchStore;
 
-use super::frontend;
+use super::{frontend, target};
 use crate::exit::{self, CliError};
 use crate::options::StorageOptions;
 use crate::stdio;
@@ -27,7 +27,8 @@ pub(crate) struct TargetBatchArgs {
 
 impl TargetBatchArgs {
     pub(super) fn find_batch(&self) -> Result<BatchHandle, CliError> {
-        frontend::find_batch(&self.storage, Some(&self.batch))
+        let store = BatchStore::locate_existing(self.storage.batch_dir.as_deref())?;
+        Ok(frontend::batch_handle(target::resolve(&store, &self.batch)?))
     }
 
     /// Returns the batch and the tasks of `titan SUBCOMMAND BATCH [TASK]…`. If the user omitted the batch or put it
@@ -47,16 +48,20 @@ impl TargetBatchArgs {
         };
         let store = BatchStore::locate(self.storage.batch_dir.as_deref())?;
         let mut tasks = [std::slice::from_ref(&self.batch), tasks].concat();
-        let find_named = |name: &String| store.resolve(name).ok().filter(|batch| batch.has_id_or_name(name));
+        let find_named = |name: &String| target::resolve(&store, name).ok().filter(|batch| batch.has_id_or_name(name));
         let named_batch = tasks.last().and_then(find_named);
         if named_batch.is_some() {
             tasks.pop();
         }
-        let handle = frontend::batch_handle(named_batch.unwrap_or_else(|| {
-            let batch = store.list().into_iter().find(StoredBatch::is_running).unwrap_or(latest.stored);
-            frontend::announce_other_directory(&batch);
-            batch
-        }));
+        let batch = match named_batch {
+            Some(batch) => batch,
+            None => {
+                let mut batches = store.list();
+                batches.sort_by_cached_key(|batch| !batch.is_running());
+                target::choose(&batches, "batch")?.unwrap_or(latest.stored)
+            }
+        };
+        let handle = frontend::batch_handle(batch);
         // The correct command would fail for a batch that is not running. Its error has the better hint.
         if !handle.stored.is_running() {
             return Ok((handle, tasks));

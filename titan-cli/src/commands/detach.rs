@@ -2,8 +2,10 @@
 
 use clap::Args;
 use titan_control::client::ReplicaPlacement;
+use titan_lifecycle::LifecycleError;
+use titan_store::BatchStore;
 
-use super::frontend;
+use super::{frontend, target};
 use crate::batch::announce_detached;
 use crate::exit::{self, CliError};
 use crate::options::{ManagerPlacement, StorageOptions, parse_managers};
@@ -13,7 +15,7 @@ use crate::stdio;
 #[derive(Debug, Args)]
 #[command(after_help = DETACH_EXAMPLES)]
 pub(crate) struct DetachArgs {
-    /// Batch ID, ID prefix or name [default: the most recent batch]
+    /// Batch ID, ID prefix or name [default: the most recent batch of this directory]
     #[arg(value_name = "BATCH")]
     batch: Option<String>,
     /// Number of manager replicas, or the hosts to run them on [default: 3, or 1 with fewer than 3 hosts]
@@ -29,7 +31,11 @@ Examples:
   titan attach k3f9   Attach again and download the results";
 
 pub(super) fn run(args: &DetachArgs) -> Result<u8, CliError> {
-    let handle = frontend::find_batch(&args.storage, args.batch.as_deref())?;
+    let store = BatchStore::locate_existing(args.storage.batch_dir.as_deref())?;
+    let handle = frontend::batch_handle(match &args.batch {
+        Some(selector) => target::resolve(&store, selector)?,
+        None => target::choose(&store.list(), "batch")?.ok_or(LifecycleError::NoBatches)?,
+    });
     let batch = &handle.stored;
     if handle.is_detached() {
         stdio::print_stderr(&format!(

@@ -82,7 +82,7 @@ pub(super) fn working_dir(batch: &StoredBatch) -> Option<PathBuf> {
 
 /// Names a batch that was chosen by default if it is from another directory, because the user may expect the most recent
 /// batch of this one.
-pub(super) fn announce_other_directory(batch: &StoredBatch) {
+fn announce_other_directory(batch: &StoredBatch) {
     if let Some(dir) = working_dir(batch)
         && !dir.canonicalize().is_ok_and(|dir| std::env::current_dir().is_ok_and(|current_dir| current_dir == dir))
     {

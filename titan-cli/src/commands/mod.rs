@@ -43,6 +43,7 @@ mod retry;
 pub(crate) mod run;
 mod short_help;
 mod status;
+mod target;
 mod tasks;
 
 use std::io::{self, IsTerminal};

@@ -9,7 +9,7 @@ use titan_config::Error;
 use titan_config::text::printable;
 use titan_config::units::{parse_duration, parse_memory, parse_timeout};
 use titan_lifecycle::{
-    BatchHandle, InputVersion, RecoveryGoal, ResumeOptions, ResumeOutcome, TaskLimits, default_batch_to_resume,
+    BatchHandle, InputVersion, RecoveryGoal, ResumeOptions, ResumeOutcome, TaskLimits, can_resume_by_default,
     output_paths,
 };
 use titan_spec::batch::output::Verbosity;
@@ -18,7 +18,7 @@ use titan_store::end_marker::{BatchLifecycle, EndMarker};
 use titan_store::owner::BatchOwner;
 use titan_store::{BatchStore, StoredBatch};
 
-use super::frontend;
+use super::{frontend, target};
 use crate::exit::{self, CliError};
 use crate::host_options::HostOptions;
 use crate::options::{DetachOptions, ReportingOptions, StorageOptions};
@@ -28,7 +28,7 @@ use crate::stdio::print_stderr;
 #[derive(Debug, Args)]
 #[command(after_help = RESUME_EXAMPLES)]
 pub(crate) struct ResumeArgs {
-    /// Batch ID, ID prefix or name [default: the most recent batch that can be resumed or retried]
+    /// Batch ID, ID prefix or name [default: the most recent batch of this directory that can be resumed or retried]
     #[arg(value_name = "BATCH")]
     pub(super) batch: Option<String>,
     /// Also retry failed tasks
@@ -101,12 +101,9 @@ pub(super) fn run(args: &ResumeArgs) -> Result<u8, CliError> {
     args.reporting.warn(args.reporting.dash_path_warnings());
     let store = BatchStore::locate_existing(args.storage.batch_dir.as_deref())?;
     let handle = frontend::batch_handle(match &args.batch {
-        Some(selector) => store.resolve(selector)?,
-        None => match default_batch_to_resume(&store, args.retry_failed) {
-            Some(batch) => {
-                announce_older_batch(&store, &batch, args);
-                batch
-            }
+        Some(selector) => target::resolve(&store, selector)?,
+        None => match default_batch(&store, args)? {
+            Some(batch) => batch,
             None => return report_nothing_to_resume(&store, args.retry_failed),
         },
     });
@@ -126,34 +123,38 @@ pub(super) fn run(args: &ResumeArgs) -> Result<u8, CliError> {
         jobs: args.hosts.jobs,
         limits: TaskLimits { timeout: args.timeout, memory_bytes: args.memory },
     };
-    match handle.resume(options, &|resumed_batch| apply_overrides(resumed_batch, &handle.stored, args))? {
+    match handle.resume(options, &|resumed_batch| apply_overrides(resumed_batch, args))? {
         ResumeOutcome::Finished(end_marker) => Ok(report_outcome(&handle, &end_marker)),
         ResumeOutcome::Open(open_batch) => Ok(crate::batch::run(*open_batch)?),
     }
 }
 
-/// Names the default batch if a newer one exists, because the user may have meant that one.
-fn announce_older_batch(store: &BatchStore, batch: &StoredBatch, args: &ResumeArgs) {
-    if !args.reporting.quiet && store.list().first().is_some_and(|newest| newest.id != batch.id) {
-        let command_line = printable(batch.header.as_ref().map_or("", |header| &header.command_line));
-        print_stderr(&format!("titan: batch {} is the most recent one with tasks to run: {command_line}", batch.id));
+/// Returns the most recent batch of the current directory that has tasks to run.
+fn default_batch(store: &BatchStore, args: &ResumeArgs) -> Result<Option<StoredBatch>, CliError> {
+    let mut candidates = store.list();
+    let newest = candidates.iter().find(|batch| target::is_in_current_dir(batch)).map(|batch| batch.id.clone());
+    candidates.retain(|batch| can_resume_by_default(batch, args.retry_failed));
+    let chosen = target::choose(&candidates, "batch to resume");
+    let notice = match &chosen {
+        // The user may have meant the newer batch.
+        Ok(Some(batch)) if newest.as_ref() != Some(&batch.id) => {
+            let command_line = printable(batch.header.as_ref().map_or("", |header| &header.command_line));
+            Some(format!("batch {} is the most recent one with tasks to run: {command_line}", batch.id))
+        }
+        Err(_) if newest.is_some() => Some(target::list_others(&candidates)),
+        _ => None,
+    };
+    if let Some(notice) = notice.filter(|_| !args.reporting.quiet) {
+        print_stderr(&format!("titan: {notice}"));
     }
+    // Another project must not change the exit code for a directory whose own batches have finished.
+    if newest.is_some() { Ok(chosen.unwrap_or_default()) } else { chosen }
 }
 
 /// Overrides the batch's stored settings with the options passed to `titan resume`. Fails if the batch would write a
 /// kernel output to stdout and stdout cannot accept it.
-fn apply_overrides(batch: &mut Batch, stored: &StoredBatch, args: &ResumeArgs) -> Result<(), Error> {
+fn apply_overrides(batch: &mut Batch, args: &ResumeArgs) -> Result<(), Error> {
     let overrides = &args.reporting;
-    // If the user named no batch and the default one was started in another directory, the user may have meant a
-    // different batch. That matters even with `--quiet`.
-    if args.batch.is_none() && std::env::current_dir().is_ok_and(|current_dir| current_dir != batch.working_dir) {
-        let command_line = printable(stored.header.as_ref().map_or("", |header| &header.command_line));
-        let directory = printable(&batch.working_dir.to_string_lossy());
-        print_stderr(&format!(
-            "titan: batch {} will resume in its original directory, {directory}: {command_line}",
-            stored.id
-        ));
-    }
     batch.settings.wait_for_hosts = args.wait_for_hosts.or(batch.settings.wait_for_hosts);
     let output = &mut batch.output;
     if overrides.progress != ProgressMode::Auto {
@@ -183,7 +184,7 @@ fn apply_overrides(batch: &mut Batch, stored: &StoredBatch, args: &ResumeArgs) -
 ///
 /// Fails if a batch is already running. Otherwise, reports the state of the newest batch, if there is one.
 fn report_nothing_to_resume(store: &BatchStore, should_retry_failed: bool) -> Result<u8, CliError> {
-    let batches = store.list();
+    let batches: Vec<StoredBatch> = store.list().into_iter().filter(target::is_in_current_dir).collect();
     if let Some((owner_process, batch)) =
         batches.iter().find_map(|batch| Some((BatchOwner::detect(&batch.path).process()?.clone(), batch)))
     {
@@ -199,7 +200,6 @@ fn report_nothing_to_resume(store: &BatchStore, should_retry_failed: bool) -> Re
         print_stderr("titan: no batch to resume");
         return Ok(exit::SUCCESS);
     };
-    frontend::announce_other_directory(&newest_batch);
     let handle = frontend::batch_handle(newest_batch);
     match EndMarker::read(&handle.stored.path) {
         Some(end_marker) => Ok(report_outcome(&handle, &end_marker)),

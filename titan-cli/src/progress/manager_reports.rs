@@ -46,9 +46,10 @@ impl ProgressDisplay {
                 printable(reason)
             )),
             ManagerReport::TasksHeld { host, task_count, max_delay } => {
+                let hint = self.monitor.tally.idempotence_hint().map(|hint| format!("; {hint}")).unwrap_or_default();
                 let text = format!(
                     "{}: {} may still be running and must not run twice; waiting up to {} more (until 10 s after the \
-                     lease expires)",
+                     lease expires{hint})",
                     host_name(host),
                     pluralize(u64::from(*task_count), "task"),
                     human_duration(*max_delay)

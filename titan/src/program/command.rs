@@ -260,8 +260,8 @@ impl Command {
         self
     }
 
-    /// Marks the command as safe to run twice concurrently. Titan may then start a second attempt of a task whose host
-    /// is slow or unresponsive (speculative execution). This is the default for commands with declared outputs.
+    /// Lets a task run again as soon as its host is unresponsive, like `titan map --idempotent`. Two attempts may then
+    /// overlap. Without this, the task waits until its earlier attempt is known to have stopped.
     #[must_use]
     pub fn idempotent(mut self) -> Self {
         self.builder.idempotent = Some(true);
@@ -360,7 +360,6 @@ fn parse_template(text: &OsStr) -> Template {
 
 #[cfg(test)]
 mod tests {
-    use titan_manager::RerunPolicy;
     use titan_spec::batch::Workdir;
     use titan_spec::batch_file;
 
@@ -398,15 +397,12 @@ mod tests {
     }
 
     #[test]
-    fn lenient_validation_and_rerun_policy_match_released_versions() {
+    fn validation_is_lenient_and_idempotent_allows_no_speculation() {
         // Released versions accept these questionable options, so the library must not start to reject them: a
         // checkpoint interval without a checkpoint, absolute paths, the slot number (`{%}`) in a path, and more cores
         // than a batch file may request.
         let command = Command::new("x").checkpoint_interval(Duration::ZERO).output("/{%}").input("/a").cpus(5_000);
         let job = command.idempotent().into_job().unwrap();
-        // `Command::idempotent` allows a second attempt at any time, even if the first one is merely slow. It does not
-        // set `Job::is_idempotent`, the weaker option of batch files and the command line, which allows a second
-        // attempt only if the first one's host is unresponsive.
-        assert_eq!((job.rerun, job.is_idempotent), (Some(RerunPolicy::Anytime), false));
+        assert_eq!((job.rerun, job.is_idempotent), (None, true));
     }
 }

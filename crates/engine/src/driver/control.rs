@@ -155,12 +155,12 @@ impl BatchDriver<'_> {
         Ok(names.iter().map(find_host).collect::<Result<BTreeSet<_>, _>>()?.into_iter().collect())
     }
 
-    /// Resolves the names of hosts to drain. Fails if any of them runs a stateful service.
+    /// Resolves the names of hosts to drain. Fails if any of them runs a service that may hold data.
     fn drainable_hosts(&self, names: &[String]) -> Result<Vec<HostId>, Refusal> {
         let hosts = self.find_hosts(names)?;
         match self.core.manager.stateful_service_on(&hosts.iter().copied().collect()) {
             Some(service_name) => Err(Refusal::new(format!(
-                "the stateful service '{}' runs there, and would lose its data if it moved",
+                "service '{}' runs there, and would lose its data if it moved, because it lacks stateful = false",
                 printable(service_name)
             ))),
             None => Ok(hosts),

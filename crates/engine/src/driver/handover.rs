@@ -62,8 +62,10 @@ impl BatchDriver<'_> {
         let drained_hosts: BTreeSet<HostId> =
             hosts.map(|(id, _)| id).filter(|id| !adopted_hosts.contains(id)).collect();
         if let Some(service) = self.core.manager.stateful_service_on(&drained_hosts) {
-            let message =
-                format!("service '{service}' is stateful and runs on a host that a detached batch cannot use");
+            let message = format!(
+                "service '{service}' runs on a host that a detached batch cannot use, and would lose its data if it \
+                 moved, because it lacks stateful = false"
+            );
             return drop(reply.send(Err(Refusal::new(message))));
         }
         tracing::info!(drained = ?drained_hosts, "draining hosts for a handover");

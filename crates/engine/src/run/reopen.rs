@@ -32,17 +32,17 @@ pub(super) fn reopen_tasks_and_services(
 
     let has_rebooted = batch.cluster.is_local() && recovered.boot != directory.boot_id();
     let has_lost_state = |id: JobId| {
-        let is_stateful = batch.jobs[id.0 as usize].service.as_ref().is_some_and(|service| service.is_stateful);
-        is_stateful && (has_rebooted || stopped_replicas.iter().any(|(task, _)| task.job == id))
+        batch.jobs[id.0 as usize].is_stateful()
+            && (has_rebooted || stopped_replicas.iter().any(|(task, _)| task.job == id))
     };
     // If a stateful service has lost its data, the tasks that depend on it run again. Those tasks may require more
     // services, so repeat until nothing changes.
     let required_ids = loop {
         let required_ids = required_services(batch, recovered);
-        let dependent_jobs =
-            required_ids.iter().filter(|id| has_lost_state(**id)).flat_map(|id| dependents(batch, *id));
-        let dependent_tasks =
-            dependent_jobs.filter(|id| !service_ids.contains(id)).flat_map(|id| task_ids(recovered, id));
+        let lost_ids: BTreeSet<JobId> = required_ids.iter().copied().filter(|id| has_lost_state(*id)).collect();
+        let dependent_jobs = jobs_with_ids(batch)
+            .filter(|(job, _)| job.service.is_none() && !batch.services_used_by(job).is_disjoint(&lost_ids));
+        let dependent_tasks = dependent_jobs.flat_map(|(_, id)| task_ids(recovered, id));
         let finished_tasks: BTreeSet<TaskId> =
             dependent_tasks.filter(|task| recovered.final_state(*task).is_some()).collect();
         if finished_tasks.is_empty() {

@@ -57,7 +57,7 @@ pub struct BatchTally {
 }
 
 fn idempotence_option(batch: &Batch, job: &Job) -> Option<&'static str> {
-    if job.service.is_some() || job.rerun.is_some() || job.is_idempotent {
+    if !job.is_command() || job.service.is_some() || job.rerun.is_some() || job.is_idempotent {
         return None;
     }
     match batch.kind {
@@ -69,7 +69,16 @@ fn idempotence_option(batch: &Batch, job: &Job) -> Option<&'static str> {
     }
 }
 
+fn format_idempotence_hint(option: &str) -> String {
+    format!("to rerun such tasks at once, start the batch with {option}")
+}
+
 impl BatchTally {
+    /// Explains how tasks could avoid the wait for a lease, unless the user has chosen a policy for every job.
+    pub fn idempotence_hint(&self) -> Option<String> {
+        self.idempotence_options.iter().find_map(|option| option.map(format_idempotence_hint))
+    }
+
     /// Creates an empty tally for the given hosts.
     pub fn new(host_names: impl IntoIterator<Item = String>) -> Self {
         let new_host = |name| HostTally { name, ..HostTally::default() };

@@ -57,9 +57,7 @@ fn describe_lease_wait(
     // Only the user knows which of several hosts are dead.
     let dead_host = if let [name] = host_names[..] { quote_for_message(name.as_bytes()) } else { "HOST".to_owned() };
     let option = jobs.iter().find_map(|job| *tally.idempotence_options.get(job.0 as usize)?);
-    let idempotence_hint = option
-        .map(|option| format!("to rerun such tasks at once, start the batch with {option}; "))
-        .unwrap_or_default();
+    let idempotence_hint = option.map(|option| super::format_idempotence_hint(option) + "; ").unwrap_or_default();
     let text = format!(
         "{} may still be running on {}: waiting until the host responds or its lease expires in {} ({idempotence_hint}to \
          wait less, lower --lease)",

@@ -13,7 +13,6 @@ use titan_spec::batch::{Batch, Job, JobValues, StdinSpec, TaskArray};
 use titan_spec::order::TaskOrder;
 use titan_spec::paths::path_from_bytes;
 
-use super::spec::required_services;
 use super::{TaskError, command};
 
 /// The input files of a set of tasks.
@@ -88,8 +87,8 @@ pub fn unfinished_jobs(batch: &Batch, recovered: &RecoveredState) -> BTreeSet<Jo
 /// Even a completed task runs again if it is a service, or if a stateful service that it uses loses its state.
 fn may_run(batch: &Batch, recovered: &RecoveredState, task: TaskId) -> bool {
     let job = &batch.jobs[task.job.0 as usize];
-    let is_stateful = |job: &Job| job.service.as_ref().is_some_and(|service| service.is_stateful);
-    !recovered.has_finished(task) || job.service.is_some() || required_services(batch, job).any(is_stateful)
+    let uses_stateful_service = || batch.services_used_by(job).iter().any(|id| batch.jobs[id.0 as usize].is_stateful());
+    !recovered.has_finished(task) || job.service.is_some() || uses_stateful_service()
 }
 
 /// Returns the files that the tasks for newly added values need. `first_index` is the index of the first new task.

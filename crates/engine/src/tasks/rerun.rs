@@ -1,7 +1,7 @@
 //! Decides whether two attempts of a job's task may overlap.
 
-use titan_manager::RerunPolicy;
-use titan_spec::batch::{Job, JobValues, RunSpec};
+use titan_manager::{RerunPolicy, ServiceState};
+use titan_spec::batch::{Job, JobValues};
 
 /// Returns the rerun policy of a job, which determines when a new attempt may start while an earlier one may still be
 /// running: if the earlier one is merely slow (`Anytime`), if its host is unresponsive (`Unresponsive`), or never
@@ -9,13 +9,13 @@ use titan_spec::batch::{Job, JobValues, RunSpec};
 pub(super) fn policy(job: &Job) -> RerunPolicy {
     if let Some(service) = &job.service {
         let is_replicated = matches!(&job.values, JobValues::Array(replicas) if replicas.count() > 1);
-        return if is_replicated && !service.is_stateful { RerunPolicy::Unresponsive } else { RerunPolicy::Lost };
+        let is_replaceable = is_replicated && service.state == ServiceState::Stateless;
+        return if is_replaceable { RerunPolicy::Unresponsive } else { RerunPolicy::Lost };
     }
-    // Declaring outputs promises that a command has no other effects. `--sync` alone promises nothing.
-    let is_pure = matches!(job.run, RunSpec::Kernel(_) | RunSpec::KernelPerTask { .. }) || !job.outputs.is_empty();
     let allowed_policy = match job.rerun {
         Some(explicit_policy) => explicit_policy,
-        None if is_pure => RerunPolicy::Anytime,
+        // A kernel has no side effects. A command may have any, whatever files it declares.
+        None if !job.is_command() => RerunPolicy::Anytime,
         None if job.is_idempotent => RerunPolicy::Unresponsive,
         None => RerunPolicy::Lost,
     };
@@ -38,9 +38,9 @@ mod tests {
     }
 
     #[test]
-    fn overlapping_attempts_require_idempotent_command_regardless_of_sync() {
-        for sync in [None, Some(Default::default())] {
-            let policy_of = |json| policy(&Job { sync: sync.clone(), ..parse_job(json) });
+    fn overlapping_attempts_require_idempotent_command_regardless_of_files() {
+        for (sync, outputs) in [(None, vec![]), (Some(Default::default()), vec![]), (None, vec![Default::default()])] {
+            let policy_of = |json| policy(&Job { sync: sync.clone(), outputs: outputs.clone(), ..parse_job(json) });
             assert_eq!(policy_of(r#"{ "name": "a" }"#), RerunPolicy::Lost);
             assert_eq!(policy_of(r#"{ "is_idempotent": true }"#), RerunPolicy::Unresponsive);
         }

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 
 use titan_config::cluster::ConnectionMethod;
 use titan_config::templates::shell::words::{named_paths, substitute_variables};
+use titan_manager::ServiceState;
 use titan_manager::journal::{SignaturePart, WorkdirKind};
 use titan_project::files::named::NamedPaths;
 use titan_project::reuse::TaskSignature;
@@ -49,7 +50,7 @@ pub(super) struct Signer {
 
 impl Signer {
     pub(super) fn new(batch: &Batch, job: &Job) -> Self {
-        let services: Vec<&Job> = required_services(batch, job).collect();
+        let services: Vec<Job> = required_services(batch, job).map(signed_service).collect();
         let is_synced_input =
             |other: &JobId| job.sync.is_some() && batch.jobs.get(other.0 as usize).is_some_and(Job::has_output_files);
         let mut producers: BTreeSet<JobId> =
@@ -69,7 +70,7 @@ impl Signer {
             host_variables.entry(name.clone().into()).or_default().insert(value.clone().into());
         }
         Self {
-            is_reusable: job.service.is_none() && services.iter().copied().all(is_determined_by_definition),
+            is_reusable: job.service.is_none() && services.iter().all(is_determined_by_definition),
             services: services.iter().map(|service| (service.name.clone(), hash_service(service))).collect(),
             legacy_services_hash: (!services.is_empty()).then(|| hash_identity(&services)),
             workdir: match workdir(batch, job) {
@@ -237,6 +238,15 @@ fn file_name(path: &str) -> &str {
     path.rsplit('/').next().unwrap_or(path)
 }
 
+/// Returns a service as signatures cover it. Adding `stateful = false` changes nothing that a task sees.
+fn signed_service(service: &Job) -> Job {
+    let mut service = service.clone();
+    if let Some(settings) = service.service.as_mut().filter(|settings| settings.state == ServiceState::Undeclared) {
+        settings.state = ServiceState::Stateless;
+    }
+    service
+}
+
 /// Omits the dependencies, whose IDs change if other jobs are added or left out, and the project's location.
 fn hash_service(service: &Job) -> BlobId {
     hash_identity(&Job { dependencies: Vec::new(), project_dir: ProjectDir::default(), ..service.clone() })
@@ -244,6 +254,5 @@ fn hash_service(service: &Job) -> BlobId {
 
 /// Returns true if a service's behavior depends only on its entry in the batch file, not on state or input files.
 fn is_determined_by_definition(job: &Job) -> bool {
-    let is_stateful = job.service.as_ref().is_some_and(|service| service.is_stateful);
-    !is_stateful && job.inputs.is_empty() && job.shared_inputs.is_empty() && job.stdin == StdinSpec::Null
+    !job.is_stateful() && job.inputs.is_empty() && job.shared_inputs.is_empty() && job.stdin == StdinSpec::Null
 }

@@ -185,7 +185,7 @@ fn prepare_command_job(batch: &Batch, job: &Job, scheduler: &Scheduler, batch_di
     if let Some(service) = &job.service {
         spec.service = Some(ServiceSpec {
             min_ready: service.min_ready,
-            is_stateful: service.is_stateful,
+            state: service.state,
             referenced_services: referenced_services(batch, job),
         });
         spec.request.is_slotless = true;

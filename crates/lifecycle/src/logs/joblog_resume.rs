@@ -1,9 +1,9 @@
 //! `--resume` and `--resume-failed`: skips the tasks that are already in the job log.
 //!
 //! As in GNU parallel, tasks are matched by number only, so a log can be continued after its list of values has grown.
-//! Titan warns if the log has a different command for the same number.
+//! A different command for the same number is a warning, and different values are an error.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use titan_config::Error;
@@ -16,7 +16,8 @@ use titan_proto::id::{JobId, TaskId};
 use titan_spec::batch::command_line::command_line;
 use titan_spec::batch::{Batch, Job, JobValues};
 use titan_store::dir::BatchDir;
-use titan_store::values;
+use titan_store::history::{BatchHistory, HistoryReader};
+use titan_store::{StoredBatch, values};
 use titan_system::now_ms;
 
 use super::joblog::{self, JobLogEntry};
@@ -50,9 +51,11 @@ pub fn read_logged_tasks(path: &Path, retry_failed: bool) -> Result<LoggedTasks,
 /// `unlogged_results` holds the tasks that the previous batch finished, but neither printed nor logged. They are
 /// recorded as finished but not yet reported, so that the new batch prints their output.
 ///
-/// Returns a warning if the log lists any of the tasks as failed, or with a different command.
+/// Returns a warning if the log lists any of the tasks as failed, or with a different command. Fails if a logged task
+/// had other values, as far as the log or `previous_batch` shows them.
 pub fn skip_finished_tasks(
     logged_tasks: &LoggedTasks,
+    previous_batch: Option<&StoredBatch>,
     unlogged_results: Option<&UnloggedResults>,
     batch: &Batch,
     directory: &BatchDir,
@@ -67,6 +70,9 @@ pub fn skip_finished_tasks(
     };
     // The batch shows any warnings about the values when it reads them itself.
     let value_rows = values::open(lists, &batch.working_dir, directory.saved_pipe(), &ignore_warnings())?.values;
+    // Without that history, the logged commands are the only evidence.
+    let history = previous_batch.and_then(|previous| HistoryReader::read_stopped(&previous.path, None).ok());
+    let mut previous_tasks = history.iter().flat_map(BatchHistory::tasks);
     let mut task_count = 0;
     let mut journal_entries = Vec::new();
     let mut failed_numbers: Vec<u64> = Vec::new();
@@ -75,6 +81,17 @@ pub fn skip_finished_tasks(
         let task_values = task_values.map_err(Error::usage)?;
         let task = TaskId { job: MAP_JOB_ID, index };
         let command = command_line(&batch.jobs[0], &task_values, u64::from(index) + 1);
+        let previous_values = previous_tasks.next().map(|task| task.values()).filter(|values| !values.is_empty());
+        if let Some(logged) = logged_tasks.get(&index) {
+            let has_same_values = match previous_values {
+                Some(previous_values) => previous_values == task_values,
+                None => could_have_values(&logged.command, &command, &task_values),
+            };
+            if !has_same_values {
+                directory.discard();
+                return Err(moved_values_error(logged, &command));
+            }
+        }
         journal_entries.push(JournalEntry::ValuesRead { task, values: task_values });
         if let Some(JobLogEntry { task_number, succeeded, command: logged_command }) = logged_tasks.get(&index) {
             if !succeeded {
@@ -114,8 +131,6 @@ pub fn skip_finished_tasks(
         )
     });
     let mismatch_warning = command_mismatches.first().map(|(index, logged_command, command)| {
-        let format_command =
-            |command: &[u8]| truncate_chars(&printable(&String::from_utf8_lossy(command)), MAX_COMMAND_CHARS);
         format!(
             "skipped {} that the job log lists with a different command (task {} was '{}' and is now \
              '{}'); --resume matches tasks by number only",
@@ -126,6 +141,32 @@ pub fn skip_finished_tasks(
         )
     });
     Ok(mismatch_warning.into_iter().chain(failure_warning).reduce(|first, second| format!("{first}\n  {second}")))
+}
+
+fn format_command(command: &[u8]) -> String {
+    truncate_chars(&printable(&String::from_utf8_lossy(command)), MAX_COMMAND_CHARS)
+}
+
+fn moved_values_error(logged: &JobLogEntry, command: &[u8]) -> Error {
+    let message = format!(
+        "cannot resume from the job log, because task {} has other values: it was '{}' and is now '{}'",
+        logged.task_number,
+        format_command(&logged.command),
+        format_command(command)
+    );
+    Error::usage(message)
+        .with_hint("keep the earlier values in their order, and add new ones after them; or use a new job log")
+}
+
+/// Returns true if `logged_command` has each word that `command` gets from `values`.
+fn could_have_values(logged_command: &[u8], command: &[u8], values: &[Vec<u8>]) -> bool {
+    fn words(text: &[u8]) -> BTreeSet<&[u8]> {
+        text.split(|byte| byte.is_ascii() && !byte.is_ascii_alphanumeric()).filter(|word| !word.is_empty()).collect()
+    }
+    let (logged_words, current_words) = (words(logged_command), words(command));
+    let mut value_words = values.iter().flat_map(|value| words(value));
+    eq_ignoring_quoting(logged_command, command)
+        || value_words.all(|word| logged_words.contains(word) || !current_words.contains(word))
 }
 
 fn skipped_record(task: TaskId, has_succeeded: bool) -> ManagerRecord {
@@ -166,6 +207,15 @@ mod tests {
         assert!(read_logged_tasks(&path, false).unwrap().is_empty());
         std::fs::write(&path, "my notes\n").unwrap();
         assert_eq!(read_logged_tasks(&path, false).unwrap_err().kind, titan_config::ErrorKind::Usage);
+    }
+
+    #[test]
+    fn logged_command_shows_other_values_but_tolerates_a_correction() {
+        let is_same = |logged: &str, current: &str, value: &str| {
+            could_have_values(logged.as_bytes(), current.as_bytes(), &[value.into()])
+        };
+        assert!(is_same("gzip in/a.dat", "gzip -9 in/a.dat", "in/a.dat") && is_same("cat a", "wc a", "in/a.dat"));
+        assert!(!is_same("gzip c.dat", "gzip b.dat", "b.dat") && !is_same("echo 10", "printf 1", "1"));
     }
 
     #[test]

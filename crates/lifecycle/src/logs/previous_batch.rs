@@ -4,14 +4,13 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use titan_config::Error;
-use titan_manager::journal::BootId;
 use titan_spec::batch::Batch;
 use titan_store::end_marker::EndMarker;
-use titan_store::hints::batch_command;
 use titan_store::owner::BatchOwner;
 use titan_store::{BatchStore, StoredBatch, view};
 
 use crate::frontend::Frontend;
+use crate::overlap;
 
 /// Returns the most recent batch that used the same job log as `new_batch`. `storage_dir` is the value of `--batch-dir`.
 ///
@@ -39,35 +38,18 @@ pub fn find(
 }
 
 fn check_stopped(stored: &StoredBatch, batch: &Batch) -> Result<(), Error> {
-    let command = |subcommand| batch_command(&stored.path, subcommand);
+    let may_have_left_attempts =
+        || view::recover_state(&stored.path).ok().is_none_or(|state| overlap::may_have_left_attempts(&state, batch));
     let hint = match BatchOwner::detect(&stored.path) {
-        BatchOwner::Unowned if !may_have_left_attempts(stored, batch) => return Ok(()),
-        BatchOwner::Unowned => format!(
-            "its tasks may still be running; first finish them with: {}; or stop them with: {}",
-            command("resume"),
-            command("cancel")
-        ),
-        BatchOwner::Process(_) => format!("wait for it, or stop it with: {}", command("cancel")),
+        BatchOwner::Unowned if !may_have_left_attempts() => return Ok(()),
+        BatchOwner::Unowned => overlap::finish_or_stop_hint(stored),
+        BatchOwner::Process(_) => format!("wait for it, or stop it with: {}", stored.command("cancel")),
         BatchOwner::Hosts(_) | BatchOwner::Handover(_) => {
-            format!("first download its results with: {}", command("attach"))
+            format!("first download its results with: {}", stored.command("attach"))
         }
     };
     let message = format!("batch {} has not finished writing this job log, so its tasks would run twice", stored.id);
     Err(Error::usage(message).with_hint(hint))
-}
-
-/// Returns true if agents of a batch without a manager may still have running attempts, or the results of those.
-fn may_have_left_attempts(stored: &StoredBatch, batch: &Batch) -> bool {
-    let Ok(recovered) = view::recover_state(&stored.path) else { return true };
-    let has_rebooted = match (&recovered.boot, titan_platform::machine::boot_id()) {
-        (BootId::Machine(earlier_id), Ok(id)) => *earlier_id != id,
-        _ => false,
-    };
-    if has_rebooted && batch.cluster.is_local() && recovered.added_hosts.is_empty() {
-        return false;
-    }
-    // Unless the manager has recorded its exit, the journal may be missing attempts.
-    recovered.exit.is_none() || !recovered.unconfirmed_hosts().is_empty()
 }
 
 /// Returns the canonical path of the job log. That of a detached batch may not exist yet.

@@ -26,8 +26,7 @@ impl Manager {
         handover_workers.map(|worker| worker.attempts.len()).chain(awaited_task_counts).sum()
     }
 
-    /// Returns the name of a stateful service that has a replica on one of these hosts. Its replicas cannot move
-    /// without losing data.
+    /// Returns the name of a service with a replica on one of these hosts that cannot move without losing data.
     pub fn stateful_service_on(&self, hosts: &BTreeSet<HostId>) -> Option<&str> {
         let live_attempts = self.workers.attempts().values().filter(|assignment| assignment.phase.is_live());
         let assigned_tasks = live_attempts
@@ -36,7 +35,7 @@ impl Manager {
         // A hold lists the tasks that may still be running on a disconnected host, which can include replicas.
         let holds = self.fencing.holds().filter(|hold| hosts.contains(&hold.host));
         let mut tasks = assigned_tasks.chain(holds.flat_map(|hold| hold.tasks.iter().copied()));
-        tasks.find(|task| self.jobs.is_stateful(task.job)).map(|task| self.jobs[task.job].spec.name.as_str())
+        tasks.find(|task| self.jobs.is_pinned_service(task.job)).map(|task| self.jobs[task.job].spec.name.as_str())
     }
 
     pub(super) fn on_drain(&mut self, hosts: BTreeSet<HostId>) {
@@ -97,11 +96,11 @@ impl Manager {
         self.workers.values().filter(|worker| worker.is_healthy() && self.cluster().is_draining(worker.host))
     }
 
-    /// Returns the replica attempts on draining hosts, except those of services that are stateful or shutting down.
+    /// Returns the replica attempts on draining hosts, except those of services that are pinned or shutting down.
     fn replicas_to_move(&self) -> Vec<AttemptId> {
         let is_movable = |attempt: &AttemptId| {
             let job = self.workers.attempt(*attempt).task.job;
-            self.services.is_running(job) && !self.jobs.is_stateful(job) && self.is_live(*attempt)
+            self.services.is_running(job) && !self.jobs.is_pinned_service(job) && self.is_live(*attempt)
         };
         self.healthy_draining_workers().flat_map(|worker| worker.attempts.iter().copied()).filter(is_movable).collect()
     }

@@ -11,7 +11,6 @@ use titan_proto::id::{AttemptId, TaskId};
 use titan_proto::message::FailureCause;
 
 use super::Manager;
-use super::services::DATA_LOST_REASON;
 use crate::effect::{ManagerEffect, ManagerRecord, ManagerReport};
 use crate::event::HostId;
 use crate::row_limits::MemoryRaise;
@@ -36,14 +35,14 @@ impl Manager {
         }
         let is_task_fault = match cause {
             // A failed speculative attempt does not count against the task, because the first attempt is still running.
-            FailureCause::Task | FailureCause::InputsChanged => !self.is_speculative(task, attempt),
+            FailureCause::Task | FailureCause::InputsChanged | FailureCause::CacheEvicted => {
+                !self.is_speculative(task, attempt)
+            }
             // The failure uses up a retry only if the task cannot move to another host.
             FailureCause::HostDegraded => !self.has_alternative_host(task, host),
-            FailureCause::HostUnsuitable
-            | FailureCause::Setup
-            | FailureCause::GpuBusy
-            | FailureCause::Preempted
-            | FailureCause::CacheEvicted => false,
+            FailureCause::HostUnsuitable | FailureCause::Setup | FailureCause::GpuBusy | FailureCause::Preempted => {
+                false
+            }
         };
         // A failed setup is reported for each task of the job, but counts as only one host fault.
         let is_repeated_setup_failure =
@@ -122,10 +121,11 @@ impl Manager {
     /// Records a failure that the task caused. Returns the report, and the task's final error if no retries remain.
     fn record_task_failure(&mut self, attempt_info: AttemptInfo, reason: &str) -> (ManagerReport, Option<String>) {
         let AttemptInfo { task, host, process, .. } = attempt_info;
-        let restart_loses_data = self.restart_loses_data(task.job);
+        let data_loss_reason = self.data_loss_reason(task);
         self.jobs[task].failures += 1;
         let spec = &self.jobs[task.job].spec;
-        let max_retries = if self.services.is_retired(task.job) || restart_loses_data { 0 } else { spec.retries };
+        let max_retries =
+            if self.services.is_retired(task.job) || data_loss_reason.is_some() { 0 } else { spec.retries };
         let attempt_number = self.jobs[task].failures;
         let max_attempts = max_retries.saturating_add(1);
         let retry_after = if attempt_number < max_attempts {
@@ -143,7 +143,7 @@ impl Manager {
             retry_after,
             process,
         };
-        let final_reason = if restart_loses_data { format!("{reason}; {DATA_LOST_REASON}") } else { reason.to_owned() };
+        let final_reason = data_loss_reason.map_or_else(|| reason.to_owned(), |loss| format!("{reason}; {loss}"));
         (report, (attempt_number >= max_attempts).then_some(final_reason))
     }
 

@@ -265,7 +265,8 @@ impl Manager {
                 self.effects.push(ManagerEffect::Report(ManagerReport::Requeued { task, host, is_preempted }));
                 true
             }
-            FailureCause::CacheEvicted => true,
+            // The command has run in part, so repeating it needs the user's consent.
+            FailureCause::CacheEvicted => self.jobs.allows_overlap(task),
             FailureCause::Task | FailureCause::HostDegraded | FailureCause::HostUnsuitable | FailureCause::Setup => {
                 false
             }

@@ -12,7 +12,7 @@ use titan_proto::service::ServiceEndpoint;
 
 use super::Manager;
 use crate::effect::{ManagerEffect, ManagerReport};
-use crate::event::WorkerId;
+use crate::event::{ServiceState, WorkerId};
 use crate::saved_state::SavedState;
 use crate::scheduler::Eligibility;
 use crate::state::jobs::TaskState;
@@ -23,8 +23,11 @@ use crate::worker::Worker;
 pub(super) const OUTPUTS_LOST_REASON: &str =
     "the service was killed or lost its host before its outputs were downloaded";
 /// Failure reason for a replica of a stateful service that exited after tasks had used it.
-pub(super) const DATA_LOST_REASON: &str =
+const DATA_LOST_REASON: &str =
     "the service lost the data that tasks had stored in it; resuming with --retry-failed reruns those tasks";
+/// The same for a service whose batch file does not say whether it is stateful.
+const DATA_MAY_BE_LOST_REASON: &str = "the service would restart without any data that tasks have stored in it; set \
+    stateful = true to rerun those tasks after a loss, or stateful = false if a restart is harmless";
 
 impl Manager {
     /// Returns true if all services that a job depends on are reachable, and none is moving off a draining host.
@@ -243,30 +246,36 @@ impl Manager {
         }
     }
 
-    /// Fails the queued replicas of stateful services that would restart without the data that tasks have stored in
-    /// them. Returns true if there were any.
+    /// Fails the queued replicas that would restart without the data that tasks have stored in them. Returns true if
+    /// there were any.
     pub(super) fn fail_replicas_with_lost_data(&mut self) -> bool {
         if self.services.is_empty() || self.is_stopping() {
             return false;
         }
-        let would_restart_without_data = |task: &TaskId| {
+        let with_reason = |task: TaskId| {
             // A replica that has never run has no data to lose.
-            let may_have_run = self.jobs[*task].attempt_count > 0 || self.recovery.is_resumed();
-            may_have_run && self.find_replica_worker(*task).is_some() && self.restart_loses_data(task.job)
+            let may_have_run = self.jobs[task].attempt_count > 0 || self.recovery.is_resumed();
+            let reason = if may_have_run { self.data_loss_reason(task)? } else { return None };
+            self.find_replica_worker(task).map(|_| (task, reason))
         };
-        let replicas: Vec<TaskId> = self.queue.heads().filter(would_restart_without_data).collect();
-        for &task in &replicas {
+        let replicas: Vec<(TaskId, &str)> = self.queue.heads().filter_map(with_reason).collect();
+        for &(task, reason) in &replicas {
             self.queue.remove(task);
-            self.services.record_permanent_failure(task, DATA_LOST_REASON);
-            self.fail_task(task, DATA_LOST_REASON.to_owned(), None);
+            self.services.record_permanent_failure(task, reason);
+            self.fail_task(task, reason.to_owned(), None);
         }
         !replicas.is_empty()
     }
 
-    /// Returns true if a stateful service is still needed and tasks have used it, so that restarting a replica would
-    /// lose their data.
-    pub(super) fn restart_loses_data(&self, service: JobId) -> bool {
-        self.jobs.is_stateful(service) && !self.services.is_retired(service) && self.jobs.was_service_used(service)
+    /// Returns why a replica must not restart, if its service is still needed and tasks may have stored data in it.
+    pub(super) fn data_loss_reason(&self, replica: TaskId) -> Option<&'static str> {
+        let reason = match self.jobs.service_state(replica.job) {
+            ServiceState::Stateful => DATA_LOST_REASON,
+            // The completed tasks may be reused ones, which have never seen this replica.
+            ServiceState::Undeclared if self.services.has_been_ready(replica) => DATA_MAY_BE_LOST_REASON,
+            ServiceState::Undeclared | ServiceState::Stateless => return None,
+        };
+        (!self.services.is_retired(replica.job) && self.jobs.was_service_used(replica.job)).then_some(reason)
     }
 
     /// Completes the replicas of retired services whose hosts have not reconnected after a resume. Replicas with output

@@ -114,7 +114,7 @@ impl Manager {
 
     /// Suspends a replica that would otherwise fail permanently during an update. Returns false if the task must fail.
     pub(super) fn try_suspend_replica(&mut self, task: TaskId, reason: &str) -> bool {
-        if !self.is_updating(task.job) || self.is_stopping() || self.restart_loses_data(task.job) {
+        if !self.is_updating(task.job) || self.is_stopping() || self.data_loss_reason(task).is_some() {
             return false;
         }
         self.cancel_requeue(task);

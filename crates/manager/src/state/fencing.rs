@@ -18,7 +18,7 @@ use crate::event::{HostId, WorkerId};
 ///
 /// The margin covers the delivery delay of the agent's last message, from which the lease is measured. It also covers
 /// the agent's periodic lease check, and the 10 s within which it stops its tasks.
-pub(crate) const LEASE_GRACE_PERIOD: Duration = Duration::from_secs(10);
+pub const LEASE_GRACE_PERIOD: Duration = Duration::from_secs(10);
 /// Delay before a resumed batch reports a hold to the user. Shorter holds are not reported.
 const HOLD_REPORT_DELAY: Duration = Duration::from_secs(10);
 

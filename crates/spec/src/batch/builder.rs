@@ -38,9 +38,9 @@ pub enum FrontEnd {
     /// later, once all jobs are known. Retries, resource counts and environment variable names have stricter limits
     /// than on the command line.
     BatchFile,
-    /// The library API, `titan::Command`. Declaring a job idempotent also allows duplicate attempts of slow tasks. A
-    /// checkpoint interval without a checkpoint is ignored. Cores, memory, the timeout and environment variable names
-    /// are unrestricted. An invalid path fails only the task that uses it, and a shared input is never a glob.
+    /// The library API, `titan::Command`. A checkpoint interval without a checkpoint is ignored. Cores, memory, the
+    /// timeout and environment variable names are unrestricted. An invalid path fails only the task that uses it, and a
+    /// shared input is never a glob.
     Library,
 }
 
@@ -64,8 +64,7 @@ pub struct JobBuilder {
     /// Path of the checkpoint in the task's directory.
     pub checkpoint: Option<Template>,
     pub checkpoint_interval: Option<Duration>,
-    /// Whether tasks are safe to rerun. If omitted, they are considered safe if their only effects are declared
-    /// outputs.
+    /// Whether a task may run again as soon as its host is unresponsive.
     pub idempotent: Option<bool>,
 }
 
@@ -182,7 +181,6 @@ impl JobBuilder {
             reject(JobOption::Idempotent, JobErrorKind::ConflictsWithRerun);
         }
         match self.idempotent {
-            Some(true) if front_end == FrontEnd::Library => job.rerun = Some(RerunPolicy::Anytime),
             Some(true) => job.is_idempotent = true,
             // Rerun a task only once its earlier attempt is known to have stopped.
             Some(false) => job.rerun = Some(RerunPolicy::Lost),

@@ -44,7 +44,7 @@ pub mod service;
 pub mod translate;
 pub mod update;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -138,6 +138,28 @@ pub struct BatchFileInfo {
     /// The names of the file's jobs that `--only` or `--until` has left out.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub omitted_jobs: Vec<String>,
+    /// The values of all variables, by name. Since batch format 7.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub variables: BTreeMap<String, String>,
+    /// The variables that only `env` and `setup` use, whose values may be passwords. Since batch format 7.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub private_variables: BTreeSet<String>,
+    /// Hash of the variables of `--env`, if there are any. Since batch format 7.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub env_hash: Option<BlobId>,
+    /// The outputs of earlier runs that the user had edited when the batch started. Since batch format 7.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub edited_outputs: Vec<EditedOutput>,
+}
+
+/// A file that is backed up before a task's output replaces it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct EditedOutput {
+    /// The local path.
+    #[serde(with = "as_text")]
+    pub path: Vec<u8>,
+    /// Hash of the user's version.
+    pub blob: BlobId,
 }
 
 /// The mean duration of each job's tasks in microseconds, by the job's name.

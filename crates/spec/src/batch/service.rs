@@ -1,10 +1,14 @@
 //! Services: jobs whose tasks, called replicas, run for as long as other jobs need them.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
+use titan_manager::ServiceState;
+use titan_proto::id::JobId;
 use titan_proto::service::{self, ServicePort};
 
+use super::Batch;
 use super::job::{Job, RunSpec};
 use super::translate::TaskCommand;
 
@@ -30,9 +34,9 @@ pub struct ServiceSettings {
     /// Grace period between the stop signal and SIGKILL.
     #[serde(rename = "stop_within")]
     pub stop_timeout: Duration,
-    /// Whether tasks store data in the service that a restart would lose.
-    #[serde(default)]
-    pub is_stateful: bool,
+    /// [`ServiceState::Undeclared`] exists since batch format 7.
+    #[serde(default, rename = "is_stateful")]
+    pub state: ServiceState,
 }
 
 /// A health check for a running replica.
@@ -90,6 +94,30 @@ impl ServiceSettings {
             liveness_probe,
             stop_signal: self.stop_signal,
         }
+    }
+}
+
+impl Job {
+    /// Returns `true` for a service with `stateful = true`.
+    pub fn is_stateful(&self) -> bool {
+        self.service.as_ref().is_some_and(|service| service.state == ServiceState::Stateful)
+    }
+}
+
+impl Batch {
+    /// Returns the services that a job depends on, directly or through other services.
+    pub fn services_used_by(&self, job: &Job) -> BTreeSet<JobId> {
+        let mut services = BTreeSet::new();
+        let mut users = vec![job];
+        while let Some(user) = users.pop() {
+            for dependency in &user.dependencies {
+                let upstream = &self.jobs[dependency.job.0 as usize];
+                if upstream.service.is_some() && services.insert(dependency.job) {
+                    users.push(upstream);
+                }
+            }
+        }
+        services
     }
 }
 

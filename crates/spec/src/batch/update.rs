@@ -150,7 +150,7 @@ mod tests {
             liveness: None,
             stop_signal: SIGTERM,
             stop_timeout: Duration::ZERO,
-            is_stateful: false,
+            state: titan_manager::ServiceState::Stateless,
         };
         Job { name: name.to_owned(), setup: Some(setup.into()), service: Some(service), ..Job::default() }
     }

@@ -90,6 +90,7 @@ pub struct BatchFile {
     /// The jobs in topological order, which is the order in which they can be submitted.
     pub entries: Vec<JobEntry>,
     pub warnings: Vec<String>,
+    variables: Variables,
     /// The file's name and contents, retained for reporting errors that are found after parsing.
     file_name: String,
     text: String,
@@ -102,7 +103,14 @@ impl BatchFile {
     pub fn info(&self, path: &Path, display_path: &Path) -> BatchFileInfo {
         let content_hash = BlobId::of(&self.text);
         let path = std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
-        BatchFileInfo { path, display_path: display_path.to_owned(), content_hash, ..BatchFileInfo::default() }
+        BatchFileInfo {
+            path,
+            display_path: display_path.to_owned(),
+            content_hash,
+            variables: self.variables.values(),
+            private_variables: self.variables.private_names(),
+            ..BatchFileInfo::default()
+        }
     }
 
     /// Returns `self` if `errors` is empty. Otherwise, returns a report of all errors, with excerpts from the file.
@@ -309,8 +317,16 @@ pub fn parse(path: &Path, file_name: &str, text: &str, context: &BatchFileContex
         warnings.extend(entries.iter().flat_map(empty_cells::find_widened_globs));
         warnings.extend(symlinks::check(&entries, &base_dir, context.is_detached, &mut errors));
     }
-    BatchFile { name, base_dir, entries, warnings, file_name: file_name.to_owned(), text: text.to_owned() }
-        .into_result(errors)
+    BatchFile {
+        name,
+        base_dir,
+        entries,
+        warnings,
+        variables: variables.clone(),
+        file_name: file_name.to_owned(),
+        text: text.to_owned(),
+    }
+    .into_result(errors)
 }
 
 /// Returns the elements of an array of tables such as `[[job]]`, or `None` if the key is absent.

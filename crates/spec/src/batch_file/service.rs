@@ -19,7 +19,7 @@ use super::job::{self, FileScope, JobReader};
 use super::settings::InheritableSettings;
 use super::template::TemplateScope;
 use crate::batch::service::{LivenessSpec, ProbeSpec, ServiceSettings};
-use crate::batch::{AxisValues, Job, JobBuilder, JobValues, RunSpec, TaskArray};
+use crate::batch::{AxisValues, Job, JobBuilder, JobValues, RunSpec, TaskArray, Workdir};
 
 const SERVICE_SCHEMA: SectionSchema = SectionSchema {
     name: "[[service]]",
@@ -140,7 +140,7 @@ pub(super) fn read<'t>(
     settings.builder.job.setup.clone_from(&defaults.builder.job.setup);
     settings.builder.job.request.constraints.clone_from(&defaults.builder.job.request.constraints);
     let settings = settings.with_overrides(&mut section);
-    let is_stateful = section.boolean("stateful").unwrap_or_default();
+    let is_stateful = section.boolean("stateful");
     let ports = read_ports(&mut section);
     let (max_restarts, restart_delay) =
         read_restart(&mut section, if job_names.has_jobs() { DEFAULT_MAX_RESTARTS } else { MAX_RESTARTS });
@@ -161,6 +161,8 @@ pub(super) fn read<'t>(
     let liveness = reader.read_liveness(&ports);
     let dependencies;
     (dependencies, spans.dependencies) = reader.take_dependencies(&run, &env);
+    // A permanent directory keeps the service's data, and without jobs there is no task that could miss any.
+    let can_restart = matches!(workdir, Some(Workdir::Path(_))) || !job_names.has_jobs();
     let service = ServiceSettings {
         ports,
         min_ready,
@@ -169,7 +171,7 @@ pub(super) fn read<'t>(
         liveness,
         stop_signal,
         stop_timeout,
-        is_stateful,
+        state: is_stateful.or(can_restart.then_some(false)).into(),
     };
     let job = Job {
         name,

@@ -1,6 +1,6 @@
 //! Reads `[vars]`, and substitutes variables in the fields that take no other placeholders.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use titan_config::templates::{Placeholder, ShellTemplate, Template};
 use titan_config::text::shorten;
@@ -18,15 +18,19 @@ const TEMPLATE_KEYS: [&str; 9] =
 const NAME_TABLE_KEYS: [&str; 3] = ["array", "resources", "ports"];
 /// The keys that take text even if it looks like a number.
 const TEXT_KEYS: [&str; 8] = ["name", "base", "glob", "table", "shared_inputs", "exclude", "where", "setup"];
+/// The keys whose values no report or listing shows.
+const PRIVATE_KEYS: [&str; 2] = ["env", "setup"];
 
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 struct Variable {
     text: String,
     /// Whether the variable is declared as a string, rather than as a number or a boolean.
     is_string: bool,
+    /// Whether the value can reach anything but the [`PRIVATE_KEYS`].
+    is_public: bool,
 }
 
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default)]
 pub(super) struct Variables(BTreeMap<String, Variable>);
 
 impl Variables {
@@ -74,7 +78,17 @@ impl Variables {
             if let Err(error) = check_no_nul(&text) {
                 errors.add(value.span(), error.to_string(), "");
             }
-            variables.0.insert(name.get_ref().to_string(), Variable { text, is_string: value.get_ref().is_str() });
+            let variable = Variable { text, is_string: value.get_ref().is_str(), is_public: false };
+            variables.0.insert(name.get_ref().to_string(), variable);
+        }
+        for (_, value) in document.iter().filter(|(key, _)| key.get_ref() != "vars") {
+            variables.mark_public(value.get_ref());
+        }
+        // A variable can use only earlier ones.
+        for (name, value) in declarations.iter().rev() {
+            if variables.0[&**name.get_ref()].is_public {
+                variables.mark_public(value.get_ref());
+            }
         }
         for (name, _) in overrides.iter().filter(|(name, _)| variables.get(name).is_none()) {
             let hint = match &variables.names()[..] {
@@ -92,6 +106,40 @@ impl Variables {
 
     pub(super) fn names(&self) -> Vec<String> {
         self.0.keys().cloned().collect()
+    }
+
+    pub(super) fn values(&self) -> BTreeMap<String, String> {
+        self.0.iter().map(|(name, variable)| (name.clone(), variable.text.clone())).collect()
+    }
+
+    pub(super) fn private_names(&self) -> BTreeSet<String> {
+        self.0.iter().filter(|(_, variable)| !variable.is_public).map(|(name, _)| name.clone()).collect()
+    }
+
+    /// Marks the variables that `value` uses outside the [`PRIVATE_KEYS`].
+    fn mark_public(&mut self, value: &DeValue<'_>) {
+        match value {
+            DeValue::Table(table) => {
+                for (_, value) in table.iter().filter(|(key, _)| !PRIVATE_KEYS.contains(&&**key.get_ref())) {
+                    self.mark_public(value.get_ref());
+                }
+            }
+            DeValue::Array(items) => {
+                for item in items {
+                    self.mark_public(item.get_ref());
+                }
+            }
+            DeValue::String(text) => {
+                for (_, placeholder) in references(text) {
+                    // The name may have a modifier, as in `{file/.}`.
+                    let name = placeholder.split(['/', '.', ':']).next().unwrap_or_default();
+                    if let Some(variable) = self.0.get_mut(name) {
+                        variable.is_public = true;
+                    }
+                }
+            }
+            _ => {}
+        }
     }
 
     /// Parses text in which only `{NAME}` of a variable is a placeholder.

@@ -141,7 +141,7 @@ pub(super) fn run(args: &CleanArgs) -> Result<u8, CliError> {
 fn select_batches(args: &CleanArgs, store: &BatchStore, cluster: &Cluster) -> Result<Vec<StoredBatch>, CliError> {
     let mut batches = store.list();
     if !args.batches.is_empty() {
-        let ids = args.batches.iter().map(|query| store.resolve(query).map(|batch| batch.id));
+        let ids = args.batches.iter().map(|query| super::target::resolve(store, query).map(|batch| batch.id));
         let ids = ids.collect::<Result<Vec<_>, _>>()?;
         batches.retain(|batch| ids.contains(&batch.id));
     } else if !args.hosts.hosts.is_empty() || !args.hosts.sshloginfile.is_empty() {

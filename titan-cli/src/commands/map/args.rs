@@ -309,7 +309,7 @@ pub(crate) struct ProcessOptions {
     #[arg(long)]
     pub(crate) idempotent: bool,
     /// When a task may run again: anytime (also while a slow attempt is still running) or lost (only after the earlier
-    /// attempt has stopped) [default: anytime with -o, otherwise lost]
+    /// attempt has stopped) [default: lost]
     #[arg(long, value_name = "WHEN", value_parser = parse_rerun, conflicts_with = "idempotent")]
     pub(crate) rerun: Option<RerunPolicy>,
     /// Stop the batch early, as in --halt now,fail=1. WHEN is now (kill running tasks) or soon (let them finish). IF is

@@ -7,7 +7,6 @@ use titan_config::values::combine::ValueRows;
 use titan_engine::tasks::command::task_files;
 use titan_engine::tasks::spec::PreparedJob;
 use titan_lifecycle::logs::joblog_resume::LoggedTasks;
-use titan_manager::RerunPolicy;
 use titan_project::files::TaskFiles;
 use titan_spec::batch::command_line::command_line;
 use titan_spec::batch::{Batch, Job, JobValues};
@@ -36,17 +35,7 @@ pub(super) fn dry_run(batch: &Batch, value_rows: ValueRows, logged_tasks: &Logge
         }
     }
     let rerun_policy = PreparedJob::new(batch, job, Path::new(""))?.spec.rerun;
-    // Every policy except `Lost` allows two attempts of a task to run at the same time.
-    let assumption_note = if rerun_policy != RerunPolicy::Lost && !job.is_idempotent {
-        " (Titan assumes that the task has no side effects besides its outputs)"
-    } else {
-        ""
-    };
-    print_stderr(&format!(
-        "  {}; {}{assumption_note}",
-        pluralize(task_count, "task"),
-        describe_rerun_policy(rerun_policy)
-    ));
+    print_stderr(&format!("  {}; {}", pluralize(task_count, "task"), describe_rerun_policy(rerun_policy)));
     Ok(exit::SUCCESS)
 }
 

@@ -160,9 +160,14 @@ pub(crate) fn run(args: &MapArgs) -> Result<u8, CliError> {
     if batch.jobs.iter().any(|job| job.stdin == StdinSpec::Saved) {
         save_stdin(directory)?;
     }
-    if let Some(warning) =
-        joblog_resume::skip_finished_tasks(&logged_tasks, unlogged_results.as_ref(), batch, directory, recovered)?
-    {
+    if let Some(warning) = joblog_resume::skip_finished_tasks(
+        &logged_tasks,
+        previous.as_ref(),
+        unlogged_results.as_ref(),
+        batch,
+        directory,
+        recovered,
+    )? {
         crate::stdio::print_stderr(&format!("titan: warning: {warning}"));
     }
     // Release the lock on the previous batch's directory before the new batch runs.

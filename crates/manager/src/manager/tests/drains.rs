@@ -69,7 +69,8 @@ fn replica_leaves_draining_host_once_running_clients_finish() {
 
 #[test]
 fn stateful_replica_is_detected_and_never_moved() {
-    let stateful_settings = ServiceSpec { min_ready: 1, is_stateful: true, ..ServiceSpec::default() };
+    let stateful_settings =
+        ServiceSpec { min_ready: 1, state: crate::ServiceState::Stateful, ..ServiceSpec::default() };
     let mut harness = ManagerHarness::new();
     harness
         .join(WORKER_1, SlotCount(1))

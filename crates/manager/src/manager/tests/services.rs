@@ -292,7 +292,8 @@ fn unrelated_jobs_do_not_wait_for_service() {
 
 #[test]
 fn stateful_service_is_not_restarted_after_losing_data() {
-    let stateful_settings = ServiceSpec { min_ready: 1, is_stateful: true, ..ServiceSpec::default() };
+    let stateful_settings =
+        ServiceSpec { min_ready: 1, state: crate::ServiceState::Stateful, ..ServiceSpec::default() };
     let db = JobSpec { service: Some(stateful_settings), retries: 5, ..service("db", ReplicaCount(1)) };
     for has_stored_data in [false, true] {
         let mut harness = ManagerHarness::new();

@@ -128,11 +128,22 @@ impl JobTable {
         self.job_mut(job).failure_cause_index = first_unsuccessful_task.map(|task| task.index);
     }
 
-    /// Returns true if any task that depends on a service is running or has completed.
+    /// Returns true if any task that depends on a service, directly or through other services, is running or has
+    /// completed.
     pub(crate) fn was_service_used(&self, service: JobId) -> bool {
-        let dependent_jobs = self[service].dependents.iter().map(|dependent| &self[dependent.job]);
-        let mut tasks = dependent_jobs.filter(|job| job.spec.service.is_none()).flat_map(|job| job.tasks.iter());
-        tasks.any(|task| matches!(task.state, TaskState::Completed | TaskState::Live(_)))
+        // A job depends only on earlier jobs, so each is visited once.
+        let mut services = BTreeSet::from([service]);
+        while let Some(service) = services.pop_first() {
+            for dependent in &self[service].dependents {
+                let job = &self[dependent.job];
+                if job.spec.service.is_some() {
+                    services.insert(dependent.job);
+                } else if job.tasks.iter().any(|task| matches!(task.state, TaskState::Completed | TaskState::Live(_))) {
+                    return true;
+                }
+            }
+        }
+        false
     }
 
     /// Removes and returns the latest finish event whose dependents have not been reevaluated.

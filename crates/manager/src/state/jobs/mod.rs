@@ -18,7 +18,7 @@ use titan_proto::id::{AttemptId, JobId, TaskId};
 
 use super::services::ServiceTable;
 use crate::effect::AcceptedResult;
-use crate::event::{HostId, JobDependency, JobSpec, RerunPolicy};
+use crate::event::{HostId, JobDependency, JobSpec, RerunPolicy, ServiceState};
 use crate::id::TaskIdSource;
 use crate::join::KeyJoins;
 use crate::journal::recovered::schedule::RecoveredSchedule;
@@ -402,9 +402,17 @@ impl JobTable {
         self[task.job].spec.rerun != RerunPolicy::Lost
     }
 
-    /// Returns true if a job is a service in which tasks store data.
-    pub(crate) fn is_stateful(&self, job: JobId) -> bool {
-        self[job].spec.service.as_ref().is_some_and(|service| service.is_stateful)
+    pub(crate) fn service_state(&self, job: JobId) -> ServiceState {
+        self[job].spec.service.as_ref().map_or(ServiceState::Stateless, |service| service.state)
+    }
+
+    /// Returns true if a job is a service that must stay on its host, because tasks may have data in it.
+    pub(crate) fn is_pinned_service(&self, job: JobId) -> bool {
+        match self.service_state(job) {
+            ServiceState::Stateless => false,
+            ServiceState::Stateful => true,
+            ServiceState::Undeclared => self.was_service_used(job),
+        }
     }
 
     /// Returns the total number of tasks, and the number in each final state.

@@ -193,6 +193,11 @@ impl ServiceTable {
         self.services.get(&job).is_some_and(|service| service.phase == ServicePhase::Retired)
     }
 
+    /// Returns true if a replica has been ready under this manager or an earlier one.
+    pub(crate) fn has_been_ready(&self, replica: TaskId) -> bool {
+        self.services.get(&replica.job).is_some_and(|service| service.last_endpoints.contains_key(&replica.index))
+    }
+
     /// Returns true if enough replicas of a service are ready.
     pub(crate) fn is_up(&self, job: JobId) -> bool {
         self.services.get(&job).is_some_and(|service| service.ready_replicas.len() >= service.min_ready)
