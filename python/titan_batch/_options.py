@@ -58,7 +58,10 @@ class TitanOptions:
         if self.cluster is not None:
             arguments.append(f"--cluster={os.fspath(self.cluster)}")
         arguments.append("--sync")
-        arguments += [f"--base={path}" for path in (bundle, *shared_files, *project.outside_modules())]
+        if project.contains_home:
+            arguments.append("--exclude=/*")
+        arguments += [f"--base={path}" for path in (bundle, *shared_files)]
+        arguments += [f"--package={path}" for path in project.unsynced_modules()]
         if self.venv is not False:
             arguments.append(venv_option(project.root) if self.venv in (None, True) else f"--venv={self.venv}")
             arguments.append(f"--python={PYTHON_VERSION}")

@@ -1,4 +1,4 @@
-"""Finds the user's own modules, which hosts get with `--sync` and `--base`."""
+"""Finds the user's own modules, which hosts get with `--sync` and `--package`."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ import sys
 import sysconfig
 import time
 import warnings
+from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple
 
@@ -29,6 +30,7 @@ class Project:
 
     def __init__(self) -> None:
         self.root = Path.cwd()
+        self.contains_home = Path(os.path.expanduser("~")).resolve().is_relative_to(self.root)
         library_dirs = [sysconfig.get_path("stdlib"), *site.getsitepackages(), site.getusersitepackages()]
         self._library_dirs = tuple(os.path.join(os.path.realpath(path), "") for path in library_dirs)
         self._started_at = time.time()
@@ -61,13 +63,29 @@ class Project:
         """Returns where a worker finds a file or directory, relative to its working directory."""
         return str(path.relative_to(self.root)) if path.is_relative_to(self.root) else f"{_OUTSIDE_DIR}{path}"
 
-    def outside_modules(self) -> list[Path]:
-        """Returns the modules and packages that can be imported, but are not in the project."""
-        modules = []
-        for directory in dict.fromkeys(self._first_dirs + self._last_dirs):
-            if not directory.is_relative_to(self.root):
-                modules += [path for path in sorted(directory.iterdir()) if _is_importable(path)]
-        return modules
+    def unsynced_modules(self) -> list[Path]:
+        """Returns the modules and packages that hosts need, and do not get with the project's directory."""
+        directories = dict.fromkeys(self._first_dirs + self._last_dirs)
+        if self.contains_home:
+            return sorted({path for directory in directories for path in self._imported_modules(directory)})
+        outside_dirs = [directory for directory in directories if not directory.is_relative_to(self.root)]
+        return [path for directory in outside_dirs for path in sorted(directory.iterdir()) if _is_importable(path)]
+
+    def _imported_modules(self, directory: Path) -> Iterator[Path]:
+        """Yields the script, modules and regular packages that this program has loaded from an entry of `sys.path`."""
+        for name, module in list(sys.modules.items()):
+            file = _attributes(module).get("__file__")
+            if not isinstance(file, str) or not os.path.isfile(file) or self._is_installed(file):
+                continue
+            # The module may be a symlink, and so may the directories below the entry.
+            parts = name.split(".")
+            candidates = [directory.joinpath(*parts[:count]) for count in range(1, len(parts) + 1)]
+            path = candidates[-1].with_name(os.path.basename(file))
+            if path.name == "__init__.py":
+                path = candidates[-1] / path.name
+            if path.exists() and path.samefile(file):
+                # A namespace package can be any directory, so only its imported members are sent.
+                yield next((package for package in candidates if (package / "__init__.py").is_file()), path)
 
     def warn_about_edits(self) -> None:
         """Warns once about each imported module that was edited after the workers got their copy."""

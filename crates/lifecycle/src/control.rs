@@ -58,6 +58,11 @@ impl BatchHandle {
     }
 
     pub fn add_host(&self, operation: &'static str, batch: &Batch, host: &Host) -> Result<(), LifecycleError> {
+        if batch.cluster.is_local() {
+            let mut extended_batch = batch.clone();
+            extended_batch.cluster.hosts.push(host.clone());
+            crate::inputs::check_first_remote_host(&extended_batch)?;
+        }
         let ports = batch.cluster.scheduler.ports;
         self.with_client(operation, async |client| self.require_committed(client.add_host(host, ports).await?))?;
         // The host is added even if the second copy of its settings cannot be written.

@@ -4,9 +4,9 @@ use titan_config::Error;
 use titan_config::text::{format_path_list, pluralize, printable};
 use titan_config::units::human_size;
 use titan_manager::journal::RecoveredState;
-use titan_project::files::listing;
 use titan_project::files::listing::{InputFile, InputFileKind};
 use titan_project::files::project::SharedFiles;
+use titan_project::files::{InputError, credentials, listing};
 use titan_project::snapshot;
 use titan_project::snapshot::{InputChanges, InputSnapshot};
 use titan_proto::files::parent_dirs;
@@ -67,7 +67,7 @@ pub(crate) fn describe_without_snapshot(batch: &Batch, frontend: &dyn Frontend) 
             continue;
         }
         described_sets.push((&job.sync, &job.shared_inputs));
-        let result = snapshot::list_shared_inputs(batch, job, None);
+        let result = list_sendable_inputs(batch, job);
         for line in
             result.map_or_else(|error| vec![format!("warning: {error}")], |files| describe_shared_files(job, &files))
         {
@@ -76,10 +76,29 @@ pub(crate) fn describe_without_snapshot(batch: &Batch, frontend: &dyn Frontend) 
     }
 }
 
+fn list_sendable_inputs(batch: &Batch, job: &Job) -> Result<SharedFiles, InputError> {
+    let shared_files = snapshot::list_shared_inputs(batch, job, None)?;
+    credentials::check(batch, &shared_files).map(|()| shared_files)
+}
+
+/// Fails if a batch that has had no remote host so far would send credentials to one. Its snapshot was not checked.
+pub(crate) fn check_first_remote_host(batch: &Batch) -> Result<(), Error> {
+    for job in batch.jobs.iter().filter(|job| job.sync.is_some()) {
+        if let Err(error @ (InputError::Credentials(_) | InputError::HomeDirectory(_))) =
+            list_sendable_inputs(batch, job)
+        {
+            let error = Error::from(error);
+            let hint = format!("start a new batch on those hosts, and {}", error.remedy.as_deref().unwrap_or_default());
+            return Err(error.with_hint(hint));
+        }
+    }
+    Ok(())
+}
+
 /// Returns the notices about a job's shared inputs: their size, exclusions, and files that may surprise the user.
 fn describe_shared_files(
     job: &Job,
-    SharedFiles { files, unsent_paths, emptied_dirs, git_error }: &SharedFiles,
+    SharedFiles { files, unsent_paths, emptied_dirs, git_error, .. }: &SharedFiles,
 ) -> Vec<String> {
     let mut lines = Vec::new();
     if job.sync.is_some() {

@@ -90,12 +90,16 @@ impl BatchHandle {
             overlap::check_batch_file(batch, Some(&stored.id), &store, frontend)?;
         }
         let previous_hosts = batch.cluster.hosts.clone();
+        let was_local = batch.cluster.is_local();
         match options.hosts {
             Some(hosts) => hosts.apply_to(batch),
             None => {
                 self.reselect_hosts(batch, options.jobs)?;
                 batch.add_hosts(&recovered.added_hosts);
             }
+        }
+        if was_local && !batch.cluster.is_local() {
+            inputs::check_first_remote_host(batch)?;
         }
         let known_hosts =
             known_hosts::record(directory.path(), &previous_hosts, &batch.cluster.hosts).map_err(Error::from)?;

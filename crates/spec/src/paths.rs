@@ -40,6 +40,10 @@ pub struct DeclaredInput {
     /// Whether the task runs without the input if it does not exist. A stored input is never optional.
     #[serde(skip)]
     pub is_optional: bool,
+    /// Whether this shared input is a package of an embedding program, which the user has not named. The ignore rules
+    /// of `--sync` then apply to its files. Since batch format 7.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_package: bool,
 }
 
 /// A declared output: a path or glob pattern in the task directory, and the local directory to download it to.

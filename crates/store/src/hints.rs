@@ -8,7 +8,7 @@ use std::path::Path;
 use titan_config::templates::shell::{quote_for_message, quote_path_for_message};
 use titan_fs::parent_dir;
 use titan_manager::Explanation;
-use titan_spec::batch::{Batch, BatchKind, StoredHostRequest};
+use titan_spec::batch::{Batch, BatchFileInfo, BatchKind, StoredHostRequest};
 
 use crate::{BatchStore, lock, saved_output};
 
@@ -48,38 +48,44 @@ pub fn format_explanation(batch_dir: &Path, explanation: &Explanation) -> String
 /// Returns the command line that runs a part of a batch file again, on the same hosts and in the same store.
 /// `job_or_task` is `JOB` or `JOB:N`. Returns `None` unless the batch comes from a batch file.
 pub fn rerun_command(batch_dir: &Path, batch: &Batch, job_or_task: &str) -> Option<String> {
-    selection_command(batch_dir, batch, ("--only", job_or_task))
+    let arguments = rerun_arguments(batch, ("--only", job_or_task), |_, arg| arg.to_owned())?;
+    Some(batch_file_command(batch_dir, batch, &arguments))
 }
 
-/// Like [`rerun_command`], but also runs what the job needs and what it affects.
-pub fn force_command(batch_dir: &Path, batch: &Batch, job: &str) -> Option<String> {
-    selection_command(batch_dir, batch, ("--force", job))
+/// Like [`rerun_command`], for a listing, which shows no secrets. `option` is `--only` or `--force`.
+pub fn redacted_rerun_command(batch_dir: &Path, batch: &Batch, option: &str, job: &str) -> Option<String> {
+    Some(batch_file_command(batch_dir, batch, &rerun_arguments(batch, (option, job), redact_argument)?))
 }
 
-fn selection_command(batch_dir: &Path, batch: &Batch, selection: (&str, &str)) -> Option<String> {
-    let command = store_command(parent_dir(batch_dir), "batch") + &rerun_arguments(batch, selection, str::to_owned)?;
-    Some(in_working_dir(batch, &command))
+fn batch_file_command(batch_dir: &Path, batch: &Batch, arguments: &str) -> String {
+    in_working_dir(batch, &(store_command(parent_dir(batch_dir), "batch") + arguments))
 }
 
 /// Like [`rerun_command`], for a reader whose current directory and store are unknown.
 pub fn standalone_rerun_command(batch: &Batch, job_or_task: &str) -> Option<String> {
-    // The reader may be someone else, and the value of an environment variable may be a password.
-    let redact = |arg: &str| match arg.strip_prefix("--env=").and_then(|assignment| assignment.split_once('=')) {
-        Some((name, _)) => format!("--env={name}=…"),
-        None => arg.to_owned(),
-    };
-    let arguments = rerun_arguments(batch, ("--only", job_or_task), redact)?;
+    let arguments = rerun_arguments(batch, ("--only", job_or_task), redact_argument)?;
     Some(format!("cd {} && titan batch{arguments}", quote_path_for_message(&batch.working_dir)))
+}
+
+/// Hides the value in an argument of `file` if it may be a password, because the reader may be someone else.
+fn redact_argument(file: &BatchFileInfo, arg: &str) -> String {
+    match arg.splitn(3, '=').collect::<Vec<_>>()[..] {
+        [option, name, _] if option == "--env" || file.private_variables.contains(name) => format!("{option}={name}=…"),
+        _ => arg.to_owned(),
+    }
 }
 
 fn rerun_arguments(
     batch: &Batch,
     (option, job_or_task): (&str, &str),
-    format_argument: fn(&str) -> String,
+    format_argument: fn(&BatchFileInfo, &str) -> String,
 ) -> Option<String> {
     let BatchKind::File(file) = &batch.kind else { return None };
-    let arguments: String =
-        file.arguments.iter().map(|arg| format!(" {}", quote_for_message(format_argument(arg).as_bytes()))).collect();
+    let arguments: String = file
+        .arguments
+        .iter()
+        .map(|arg| format!(" {}", quote_for_message(format_argument(file, arg).as_bytes())))
+        .collect();
     Some(format!(
         "{}{arguments} {option} {} {}",
         batch.host_request.as_ref().map(StoredHostRequest::format_options).unwrap_or_default(),
@@ -105,7 +111,7 @@ fn in_working_dir(batch: &Batch, command: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use titan_spec::batch::{BatchFileInfo, ClusterFileOrigin};
+    use titan_spec::batch::ClusterFileOrigin;
 
     use super::*;
 

@@ -15,6 +15,7 @@ use titan_config::units::{exact_duration, human_size};
 use titan_manager::{RerunPolicy, RowLimits};
 use titan_project::environment::conda::CondaRequest;
 use titan_project::environment::python::PythonDependencies;
+use titan_project::files::credentials;
 use titan_project::files::listing::InputFileKind;
 use titan_project::files::{TaskFiles, listing};
 use titan_project::snapshot::list_shared_inputs;
@@ -89,6 +90,9 @@ pub(super) fn print_shared_inputs(batch: &Batch, job: &Job) -> Result<(), CliErr
             }
             for path in &shared_inputs.emptied_dirs {
                 print_path("empty", path);
+            }
+            if let Err(error) = credentials::check(batch, &shared_inputs) {
+                print_stderr(&format!("  all tasks: {error}"));
             }
             let (file_count, total_bytes) = listing::count_files_and_bytes(&shared_inputs.files);
             print_stderr(&format!(

@@ -1,6 +1,7 @@
 //! Implements [`Frontend`], the interface through which batch lifecycle code prints messages and receives signals, for
 //! the terminal. Also has helpers that create batch handles with that frontend.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -8,7 +9,7 @@ use std::sync::Arc;
 use titan_config::Error;
 use titan_config::text::{printable, printable_lines, shorten};
 use titan_lifecycle::{BatchHandle, Frontend, StartOptions};
-use titan_spec::batch::{Batch, BatchFileInfo};
+use titan_spec::batch::{Batch, BatchFileInfo, BatchKind};
 use titan_store::StoredBatch;
 use titan_store::naming::TaskNaming;
 use titan_store::shutdown::ShutdownReceiver;
@@ -138,11 +139,13 @@ pub(super) fn latest_batch_if_task(storage: &StorageOptions, selector: &str) -> 
     is_task.then_some(latest)
 }
 
-/// Returns the default options for starting a batch from the current command line.
-pub(crate) fn start_options(storage: &StorageOptions) -> StartOptions<'_> {
+/// Returns the default options for starting `batch` from the current command line.
+pub(crate) fn start_options<'a>(storage: &'a StorageOptions, batch: &Batch) -> StartOptions<'a> {
+    let private_variables =
+        if let BatchKind::File(file) = &batch.kind { &file.private_variables } else { &BTreeSet::new() };
     StartOptions {
         batch_dir: storage.batch_dir.as_deref(),
-        command_line: command_line::redacted_command_line(),
+        command_line: command_line::redacted_command_line(private_variables),
         ..StartOptions::default()
     }
 }

@@ -4,6 +4,7 @@ use std::io;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 
+use titan_config::text::format_path_list;
 use titan_config::values::split::format_range;
 use titan_config::{Diagnostic, Error};
 use titan_spec::glob::{ExcludeError, UnreadableDirectory};
@@ -63,6 +64,10 @@ pub enum InputError {
     Utf16IgnoreFile(String),
     #[error("{} has more than {MAX_FILES} files: exclude some in {IGNORE_FILE}", .0.display())]
     TooManyFiles(PathBuf),
+    #[error("refusing to send files that may hold credentials: {}", format_path_list(.0))]
+    Credentials(Vec<Vec<u8>>),
+    #[error("refusing to sync {}, because that would send your home directory to the hosts", .0.display())]
+    HomeDirectory(PathBuf),
     #[error("{}", .0.problem)]
     InvalidEnvironment(#[source] Error),
     #[error("cannot store the snapshot of the inputs: {}: {source}", path.display())]
@@ -86,6 +91,16 @@ impl InputError {
 
 impl Diagnostic for InputError {
     fn hint(&self) -> Option<String> {
-        if let Self::InvalidEnvironment(error) = self { error.remedy.clone() } else { None }
+        match self {
+            Self::InvalidEnvironment(error) => error.remedy.clone(),
+            Self::Credentials(_) => Some(format!(
+                "send a file with --base FILE, or leave it out with --exclude FILE or in {IGNORE_FILE}; a batch file \
+                 has the keys shared_inputs and exclude"
+            )),
+            Self::HomeDirectory(_) => {
+                Some("run the command in your project's directory, or name its files with --base instead".to_owned())
+            }
+            _ => None,
+        }
     }
 }

@@ -5,6 +5,7 @@
 //! - [`listing`]: expands declared inputs into files, directories and symlinks.
 //! - [`implied_dirs`]: adds the parent directories of inputs and outputs.
 //! - [`project`]: lists a project directory for `--sync`.
+//! - [`credentials`]: refuses to send keys and passwords that the user has not named.
 //! - `emptied_dirs`: finds the directories that `--sync` would send without their contents.
 //! - `git`: finds git's tracked files and ignore files.
 //! - [`chunk`]: locates the part of a split file that a task reads from stdin.
@@ -28,6 +29,7 @@ pub mod check;
 pub mod chunk;
 pub(crate) mod companions;
 pub mod contents;
+pub mod credentials;
 pub mod digest;
 mod emptied_dirs;
 mod error;

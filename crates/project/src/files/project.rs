@@ -7,7 +7,8 @@
 //! An ignored directory is sent as an empty *placeholder*, because a command may rely on a directory such as `results`
 //! to exist. [`emptied_dirs`] has the exceptions.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
@@ -16,11 +17,13 @@ use std::{fs, io};
 use ignore::Match;
 use ignore::gitignore::{Gitignore, GitignoreBuilder};
 use titan_blobs::database::is_database;
+use titan_fs::parent_dir;
 use titan_fs::temp_files::is_temp_file_name;
 use titan_proto::files::{CACHE_MARKER_FILES, has_glob, is_cache_or_git_name, parent_dirs};
 use titan_spec::glob::compile_excludes;
 use titan_spec::paths::{DeclaredInput, path_from_bytes, path_to_bytes, printable_path};
 
+use super::credentials::is_python_module;
 use super::git::{CaseSensitivity, GitError, GitRepository, PathSet, translate_pattern};
 use super::listing::{InputFile, InputFileKind, list_allowing_external_symlinks};
 use super::{InputError, companions, emptied_dirs};
@@ -38,6 +41,8 @@ pub struct SharedFiles {
     /// The project paths that are not sent. A skipped directory is listed once, with a trailing slash: `target/` stands
     /// for everything below it.
     pub unsent_paths: Vec<Vec<u8>>,
+    /// The task paths of the files that are sent although the user has not named them and git does not track them.
+    pub unnamed_paths: BTreeSet<Vec<u8>>,
     /// The directories that have contents locally but arrive without any file, each with a trailing slash.
     pub emptied_dirs: Vec<Vec<u8>>,
     /// The error if git failed to list its tracked files. In that case, git's ignore patterns apply to tracked files
@@ -55,11 +60,22 @@ pub(crate) fn list_shared_files(
     declared_inputs: &[DeclaredInput],
     titan_dirs: &[PathBuf],
 ) -> Result<SharedFiles, InputError> {
-    let ProjectListing { mut files, mut unsent_paths, git_error } = match exclude_patterns {
-        Some(exclude_patterns) => list_project(root, compile_excludes(root, exclude_patterns)?, titan_dirs)?,
+    let exclude_matcher = compile_excludes(root, exclude_patterns.unwrap_or_default())?;
+    let ProjectListing { mut files, mut unsent_paths, mut unnamed_paths, git_error } = match exclude_patterns {
+        Some(_) => list_project(root, None, exclude_matcher.clone(), titan_dirs)?,
         None => ProjectListing::default(),
     };
-    for file in list_allowing_external_symlinks(root, declared_inputs)? {
+    let (packages, named_inputs): (Vec<_>, Vec<_>) =
+        declared_inputs.iter().cloned().partition(|input| input.is_package);
+    let mut declared_files = Vec::new();
+    for package in &packages {
+        declared_files.extend(list_package(root, package, &exclude_matcher, titan_dirs, &mut unnamed_paths)?);
+    }
+    for file in list_allowing_external_symlinks(root, &named_inputs)? {
+        unnamed_paths.remove(&file.task_path);
+        declared_files.push(file);
+    }
+    for file in declared_files {
         // The parents of a declared input must be directories on the host. For the input `alias/b`, for example, drop
         // the project's symlink `alias`.
         for parent in parent_dirs(&file.task_path) {
@@ -80,7 +96,32 @@ pub(crate) fn list_shared_files(
     unsent_paths.retain(|task_path| !is_sent(task_path));
     unsent_paths.sort();
     let emptied_dirs = emptied_dirs::remove_or_list(&mut files, &unsent_paths);
-    Ok(SharedFiles { files: files.into_values().collect(), unsent_paths, emptied_dirs, git_error })
+    Ok(SharedFiles { files: files.into_values().collect(), unsent_paths, unnamed_paths, emptied_dirs, git_error })
+}
+
+/// Lists the files of a package that `--sync` would send, and all its modules. Adds the untracked ones to
+/// `unnamed_paths`.
+fn list_package(
+    root: &Path,
+    package: &DeclaredInput,
+    exclude_matcher: &Gitignore,
+    titan_dirs: &[PathBuf],
+    unnamed_paths: &mut BTreeSet<Vec<u8>>,
+) -> Result<Vec<InputFile>, InputError> {
+    let mut files = list_allowing_external_symlinks(root, std::slice::from_ref(package))?;
+    let path = root.join(path_from_bytes(&package.local_path));
+    let Some(name) = path.file_name().filter(|_| path.is_dir()) else { return Ok(files) };
+    // The package's directory is like a project of which only the package is sent.
+    let listing = list_project(parent_dir(&path), Some(name), exclude_matcher.clone(), titan_dirs)?;
+    let parent_len = package.task_path().len() - name.len();
+    files.retain(|file| {
+        let listed_path = &file.task_path[parent_len..];
+        if listing.unnamed_paths.contains(listed_path) {
+            unnamed_paths.insert(file.task_path.clone());
+        }
+        listing.files.contains_key(listed_path) || is_python_module(&file.local_path)
+    });
+    Ok(files)
 }
 
 /// The result of walking the project. Like [`SharedFiles`], but without the declared inputs, and keyed by task path.
@@ -88,6 +129,7 @@ pub(crate) fn list_shared_files(
 struct ProjectListing {
     files: BTreeMap<Vec<u8>, InputFile>,
     unsent_paths: Vec<Vec<u8>>,
+    unnamed_paths: BTreeSet<Vec<u8>>,
     git_error: Option<GitError>,
 }
 
@@ -130,7 +172,13 @@ struct ProjectWalker {
     listing: ProjectListing,
 }
 
-fn list_project(root: &Path, exclude_matcher: Gitignore, titan_dirs: &[PathBuf]) -> Result<ProjectListing, InputError> {
+/// Walks the project, or only its directory `subdirectory`.
+fn list_project(
+    root: &Path,
+    subdirectory: Option<&OsStr>,
+    exclude_matcher: Gitignore,
+    titan_dirs: &[PathBuf],
+) -> Result<ProjectListing, InputError> {
     let root =
         fs::canonicalize(root).map_err(|source| InputError::UnreadableProjectRoot { path: root.to_owned(), source })?;
     let titan_dirs = titan_dirs.iter().flat_map(fs::canonicalize).collect();
@@ -150,7 +198,14 @@ fn list_project(root: &Path, exclude_matcher: Gitignore, titan_dirs: &[PathBuf])
     for ancestor in root.ancestors().skip(1).take(levels_below_repository_root).collect::<Vec<_>>().into_iter().rev() {
         walker.add_rules_from_directory(ancestor, &mut rules)?;
     }
-    let mut pending_dirs = vec![(root, SyncDecision::Included, rules)];
+    let first_dir = match subdirectory {
+        Some(name) => {
+            walker.add_rules_from_directory(&root, &mut rules)?;
+            root.join(name)
+        }
+        None => root,
+    };
+    let mut pending_dirs = vec![(first_dir, SyncDecision::Included, rules)];
     while let Some((directory, decision, mut rules)) = pending_dirs.pop() {
         walker.add_rules_from_directory(&directory, &mut rules)?;
         let entries = fs::read_dir(&directory).and_then(Iterator::collect::<io::Result<Vec<_>>>);
@@ -311,6 +366,9 @@ impl ProjectWalker {
         };
         if file.is_none() || is_placeholder {
             self.listing.unsent_paths.push([task_path, if is_directory { b"/" } else { b"" }].concat());
+        }
+        if file.is_some() && !is_directory && !self.tracked_paths.contains(task_path) {
+            self.listing.unnamed_paths.insert(task_path.to_vec());
         }
         // Give the owner full access to a placeholder, so that the task can write to it.
         let placeholder_mode_bits = if is_placeholder { 0o700 } else { 0 };

@@ -23,12 +23,12 @@ use super::{
 };
 use crate::checksummed::write_checksummed;
 use crate::environment::JobEnvironments;
-use crate::files::InputError;
 use crate::files::contents::hash_if_unchanged;
 use crate::files::hash_cache::HashCache;
 use crate::files::implied_dirs::ImpliedDirectories;
 use crate::files::listing::{FileStamp, InputFile, InputFileKind};
 use crate::files::project::{self, SharedFiles};
+use crate::files::{InputError, credentials};
 
 /// Maximum total size of the non-source files that are copied, if the inputs as a whole exceed
 /// [`MAX_SNAPSHOT_DATA_BYTES`]. Users rarely edit non-source files, so copying more of them would only delay the start
@@ -42,6 +42,7 @@ const SOURCE_EXTENSIONS: [&str; 26] = [
 
 /// Lists the shared inputs of one job. `batch_dir` is `None` if the batch directory has not been created yet.
 pub fn list_shared_inputs(batch: &Batch, job: &Job, batch_dir: Option<&Path>) -> Result<SharedFiles, InputError> {
+    credentials::check_project_root(batch, job)?;
     let exclude_patterns = job.sync.as_ref().map(|sync| &sync.exclude[..]);
     project::list_shared_files(&batch.root, exclude_patterns, &job.shared_inputs, &titan_directories(batch_dir))
 }
@@ -64,6 +65,7 @@ pub fn take(
             Some((jobs, _)) => jobs.push(job_id),
             None => {
                 let shared_files = list_shared_inputs(batch, job, Some(batch_dir))?;
+                credentials::check(batch, &shared_files)?;
                 on_listed(job, &shared_files);
                 listed_sets.push((vec![job_id], shared_files.files));
             }

@@ -101,7 +101,7 @@ impl Job {
             if let Ok(respelled) =
                 DeclaredInput::new_shared(&project.relativize(&input.local_path, input.is_glob), input.is_glob)
             {
-                *input = respelled;
+                *input = DeclaredInput { is_package: input.is_package, ..respelled };
             }
         }
         self.project_dir = project;

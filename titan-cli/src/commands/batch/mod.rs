@@ -104,7 +104,7 @@ pub(crate) fn run(args: &BatchArgs) -> Result<u8, CliError> {
     let batch = build_batch(args)?;
     let options = StartOptions {
         suggest_reuse: !args.fresh && background::handover_placement().is_none(),
-        ..frontend::start_options(&args.common.storage)
+        ..frontend::start_options(&args.common.storage, &batch)
     };
     if args.check {
         titan_lifecycle::check(&batch, &options, &*frontend::terminal())?;

@@ -239,6 +239,9 @@ pub(crate) struct FileOptions {
     /// File or directory that all tasks need; uploaded once per host
     #[arg(long, aliases = ["basefile", "bf"], value_name = "FILE")]
     pub(crate) base: Vec<OsString>,
+    /// With --embedded: like --base, for a Python package that the user has not named, so that ignore rules apply
+    #[arg(long, value_name = "PATH", requires = "embedded", hide = true)]
+    pub(crate) package: Vec<OsString>,
     /// File or directory that the next attempt of a task gets from the previous one, on any host
     #[arg(long, value_name = "PATH")]
     pub(crate) checkpoint: Option<OsString>,

@@ -54,6 +54,10 @@ pub(crate) fn build(
         let is_glob = titan_proto::files::has_glob(text.as_bytes()) && !batch.working_dir.join(text).exists();
         DeclaredInput::new_shared(text.as_bytes(), is_glob).map_err(|error| usage_error("--base", &error))
     });
+    let packages = files.package.iter().map(|text| match DeclaredInput::new(text.as_bytes(), false) {
+        Ok(input) => Ok(DeclaredInput { is_package: true, ..input }),
+        Err(error) => Err(usage_error("--package", &error)),
+    });
     let parse_limit = |text: &str| parse_template(text.as_ref(), parser);
     let job = Job {
         name: "map".to_owned(),
@@ -105,7 +109,7 @@ pub(crate) fn build(
         workdir: process.workdir.as_ref().map(parse_workdir),
         sync: files.sync.then_some(true),
         exclude: if files.exclude.is_empty() { None } else { Some(exclude_patterns.collect::<Result<_, _>>()?) },
-        shared_inputs: Some(shared_inputs.collect::<Result<_, _>>()?),
+        shared_inputs: Some(packages.chain(shared_inputs).collect::<Result<_, _>>()?),
         venv: process.venv.clone().map(|file| file.map_or(VenvSource::Project, VenvSource::RequirementsFile)),
         conda: Some(process.conda.clone()),
         gpus: process.gpus,

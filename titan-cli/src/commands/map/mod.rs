@@ -149,7 +149,7 @@ pub(crate) fn run(args: &MapArgs) -> Result<u8, CliError> {
     let unlogged_results = previous
         .as_ref()
         .and_then(|previous| UnloggedResults::load(previous, &batch, retry_failed, &*frontend::terminal()));
-    let start_options = StartOptions { append_to_logs, ..frontend::start_options(&args.common.storage) };
+    let start_options = StartOptions { append_to_logs, ..frontend::start_options(&args.common.storage, &batch) };
     let mut new_batch = NewBatch::create(batch, start_options, frontend::terminal())?;
     let OpenBatch { batch, directory, recovered, .. } = &mut new_batch.0;
     if let Some(saved_pipe) = saved_pipe {

@@ -89,8 +89,8 @@ pub(super) fn run(args: &RunArgs) -> Result<u8, CliError> {
     kernel::check_outputs_writable(&kernel_run, &batch.working_dir)?;
     kernel::check_local_memory(&*plan, &batch.cluster)?;
     batch.jobs = vec![kernel_run.clone().into()];
-    let mut open_batch =
-        NewBatch::create(batch, frontend::start_options(&args.common.storage), frontend::terminal())?.open()?;
+    let start_options = frontend::start_options(&args.common.storage, &batch);
+    let mut open_batch = NewBatch::create(batch, start_options, frontend::terminal())?.open()?;
     kernel::disk_space::check(&*plan, open_batch.directory.path(), &kernel_run, &open_batch.batch.working_dir)?;
     let _precomputed_file_guard =
         PrecomputedFile::share(plan, open_batch.directory.path(), &mut open_batch.batch.cluster);
