@@ -37,7 +37,7 @@ use titan_proto::command::SCRATCH_DIR_ENV;
 use titan_proto::id::AttemptId;
 
 use crate::files::eviction::CacheEvictor;
-use crate::files::retained::{AttemptKey, RetainedFileStore};
+use crate::files::retained::{AttemptKey, RetainedFileStore, Retention};
 use crate::files::start_marker::{WorkerRecord, changes_since};
 
 const TASK_PREFIX: &str = "task-";
@@ -337,10 +337,12 @@ fn retain_unfinished(scratch_dir: &Path, private_parents: &[PathBuf], evictor: &
     }
     for (attempt_key, directory) in task_dirs.into_iter().chain(attempt_dirs(scratch_dir)) {
         let marker_path = start_marker_path(scratch_dir, &directory);
-        let attempt_key = WorkerRecord::read(&marker_path).map_or(attempt_key, |record| record.attempt_key);
+        // A persistent worker's directory may have files that its completed tasks have written.
+        let (attempt_key, retention) = WorkerRecord::read(&marker_path)
+            .map_or((attempt_key, Retention::Limited), |record| (record.attempt_key, Retention::Permanent));
         let changes = changes_since(&marker_path, &directory);
         if let Err(error) =
-            store.retain(attempt_key, &directory, changes, |message| eprintln!("titan-agent: {message}"))
+            store.retain(attempt_key, &directory, changes, retention, |message| eprintln!("titan-agent: {message}"))
         {
             eprintln!("titan-agent: cannot keep the files of task {}: {error}", attempt_key.task);
         }

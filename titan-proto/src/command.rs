@@ -27,6 +27,9 @@ pub const CONDA_ACTIVATION_FILE: &str = ".titan-activate";
 pub const PROJECT_DIR_ENV: &str = "TITAN_PROJECT_DIR";
 /// Environment variable that sets where an agent creates task directories. It may start with `~/`.
 pub const SCRATCH_DIR_ENV: &str = "TITAN_SCRATCH";
+/// Environment variable that is set for an agent whose disk is deleted with it, as in a pod. Such an agent sends the
+/// files of a completed task that declares no outputs, instead of retaining them.
+pub const EPHEMERAL_HOST_ENV: &str = "TITAN_AGENT_EPHEMERAL";
 /// Environment variable that lists the GPUs available to tasks on a host.
 pub const GPU_LIST_ENV: &str = "TITAN_GPUS";
 /// Name of the resource through which a task requests whole GPUs.

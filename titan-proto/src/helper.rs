@@ -83,6 +83,9 @@ pub enum HelperRequest {
     FinishConda { variables: Vec<(String, String)> },
     /// Unlocks the open virtual environment without changing it. Not answered.
     CloseVenv,
+    /// Lets the retained files of these attempts expire, because they were downloaded. Answered by
+    /// [`HelperReply::Done`].
+    ReleaseRetained { retention_key: u64, attempts: Vec<(TaskId, AttemptId)> },
 }
 
 /// The names by which agents find an environment.

@@ -256,7 +256,7 @@ impl BatchHandle {
         let tag = if *batch.output.mode.tag() == LineTag::None { LineTag::None } else { LineTag::Values };
         let mut mode = TaskOutputMode::grouped(OutputOrder::Completion, tag);
         if batch.output.mode.is_muted() || batch.output.json {
-            mode.mute();
+            mode.store_instead();
         }
         batch.output = OutputSettings { mode, verbosity: Verbosity::Quiet, ..OutputSettings::default() };
         directory.journal().append([JournalEntry::CancelRequested], None);

@@ -5,9 +5,10 @@
 use std::io;
 use std::path::PathBuf;
 
+use titan_config::Error;
 use titan_project::reuse::record::Record;
 use titan_project::reuse::record::store::{self, ProjectLocation, RecordStore};
-use titan_spec::batch::{Batch, BatchKind};
+use titan_spec::batch::{Batch, BatchKind, Job};
 use titan_store::specification::reject_legacy;
 use titan_store::{BatchStore, StoredBatch};
 
@@ -46,6 +47,31 @@ pub(crate) fn open(batch: &Batch, store: &BatchStore, is_needed: bool, frontend:
 /// Like [`open`], for a batch that is about to run. Returns the record if the batch reuses results.
 pub(crate) fn open_for_run(batch: &Batch, store: &BatchStore, frontend: &dyn Frontend) -> Option<Record> {
     open(batch, store, batch.settings.reuse_results, frontend)
+}
+
+/// Like [`open_for_run`], for a new batch. Notes in `batch` which outputs the user has edited, and fails if it would
+/// replace one without `--force`.
+pub(crate) fn open_for_start(
+    batch: &mut Batch,
+    store: &BatchStore,
+    frontend: &dyn Frontend,
+) -> Result<Option<Record>, Error> {
+    let is_needed = batch.settings.reuse_results || batch.jobs.iter().any(Job::has_output_files);
+    let Some((record, location)) = open(batch, store, is_needed, frontend).zip(ProjectLocation::of_batch(batch)) else {
+        return Ok(None);
+    };
+    let mut edits = record.edited_outputs(&batch.root);
+    if !edits.is_empty() {
+        with_records(store, frontend, |records| {
+            records.remove_outputs_of_other_files(&location, &mut edits);
+            Ok(())
+        });
+    }
+    record.check_edits(batch, &edits)?;
+    if let BatchKind::File(file) = &mut batch.kind {
+        file.edited_outputs = edits;
+    }
+    Ok(batch.settings.reuse_results.then_some(record))
 }
 
 /// Adds a batch that is about to be removed to its record, unless that has happened.

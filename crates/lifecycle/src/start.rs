@@ -50,7 +50,7 @@ impl NewBatch {
         let start_lock = overlap::check_batch_file(&batch, None, &store, &frontend)?;
         inspect(&batch, &store, &options, &*frontend)?;
         related_batches::inherit_durations(&mut batch, &store, &*frontend);
-        let record = records::open_for_run(&batch, &store, &*frontend);
+        let record = records::open_for_start(&mut batch, &store, &*frontend)?;
         let header = BatchHeader {
             name: batch.name.clone(),
             command_line: options.command_line,

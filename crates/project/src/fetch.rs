@@ -31,6 +31,8 @@ use titan_store::{StoredBatch, checkpoints};
 ///
 /// A [manifest](FetchRequest::manifest_path) lists undelivered outputs under this name too.
 const LAST_ATTEMPT_DIR: &str = "attempt-last";
+/// Maximum number of attempts in one [`HelperRequest::ReleaseRetained`].
+const MAX_RELEASED_ATTEMPTS: usize = 1_000;
 
 /// The files to download, and their destination.
 #[derive(Debug)]
@@ -98,6 +100,7 @@ impl FetchRequest<'_> {
     pub async fn run(self) -> Result<FetchOutcome, Error> {
         let unfetched = UnfetchedList::load(&self.batch.path);
         let mut incomplete_tasks = BTreeSet::new();
+        let mut fetched_by_host: BTreeMap<usize, Vec<(TaskId, AttemptId)>> = BTreeMap::new();
         let retained_index = RetainedFileIndex::read(self.journal_dir)?.with_checkpointed_jobs(self.jobs);
         let launch_context = LaunchContext::new(self.cluster, &format!("fetch-{}", std::process::id()), None)?;
         let mut inventory = self.build_inventory(&retained_index, &launch_context).await;
@@ -142,17 +145,31 @@ impl FetchRequest<'_> {
             manifest.extend(sources.host_index_by_attempt.keys().map(|attempt| format!("{attempt}\n")));
             manifest.extend(sources.undelivered_archive.as_ref().map(|_| format!("{LAST_ATTEMPT_DIR}\n")));
             sources.undelivered_attempt = retained_index.received_attempts.get(&task).copied();
+            // The files of any other attempt expire anyway, or are still part of a stored result.
+            let completing_attempt = sources
+                .host_index_by_attempt
+                .iter()
+                .find(|(attempt, _)| retained_index.has_completed_task(task, **attempt));
+            let completing_attempt = completing_attempt.map(|(attempt, host_index)| (*host_index, *attempt));
             match self.download_task(task, sources, &mut inventory.connections, &download_dir).await {
                 Ok(fetched_attempts) => {
                     let _ = create_private_dir_all(parent_dir(&manifest_path))
                         .and_then(|()| write_private_file(&manifest_path, manifest.as_bytes()));
                     outcome.fetched_attempts.extend(fetched_attempts);
+                    if let Some((host_index, attempt)) = completing_attempt {
+                        fetched_by_host.entry(host_index).or_default().push((task, attempt));
+                    }
                 }
                 Err(error) => {
                     incomplete_tasks.insert(task);
                     outcome.errors.push(format!("cannot fetch {}", error_with_path(&download_dir, &error)));
                 }
             }
+        }
+        for (host_index, attempts) in fetched_by_host {
+            // After a failure, the host keeps its copies until `titan clean`.
+            let _ =
+                release(&mut inventory.connections[host_index].1, retention_key(self.batch_secret), &attempts).await;
         }
         if let Some(mut unfetched) = unfetched {
             unfetched
@@ -372,6 +389,19 @@ async fn list_retained(helper: &mut HelperClient, retention_key: u64) -> Result<
         attempts.extend(page);
     }
     Ok(attempts)
+}
+
+/// Lets a host's copies of downloaded files expire.
+async fn release(
+    helper: &mut HelperClient,
+    retention_key: u64,
+    attempts: &[(TaskId, AttemptId)],
+) -> Result<(), HelperError> {
+    for chunk in attempts.chunks(MAX_RELEASED_ATTEMPTS) {
+        helper.send(&HelperRequest::ReleaseRetained { retention_key, attempts: chunk.to_vec() }).await?;
+        helper.receive(STALL_TIMEOUT).await?;
+    }
+    Ok(())
 }
 
 /// Sends `request` and unpacks the archive in the reply.

@@ -12,18 +12,20 @@ use std::time::Duration;
 
 use titan_config::cluster::StateOptions;
 use titan_fs::temp_files::remove_stale_temp_files;
+use titan_manager::journal::RecoveredState;
+use titan_manager::{TaskLifecycle, TaskOutcome};
 use titan_proto::id::BatchId;
 
 use super::detached::DetachRecord;
 use super::end_marker::{BatchLifecycle, EndMarker};
 use super::lock::{handover_holder, lock_if_abandoned};
 use super::progress::BatchProgress;
-use super::removal::{DAY, RemovalRule, age_since, last_modified, retention};
-use super::{BatchStore, StoredBatch};
+use super::removal::{DAY, RemovalRule, age_since, last_modified, protections, retention};
+use super::{BatchStore, StoredBatch, view};
 
 /// Maximum number of completed batches to retain, apart from spared ones.
 const MAX_COMPLETED_BATCHES: usize = 100;
-/// How long unfinished batches are retained. Hosts keep a detached batch for as long after it has finished.
+/// How long an unfinished batch is retained, unless it holds the only copy of something.
 const UNFINISHED_RETENTION: Duration = DAY.saturating_mul(90);
 /// File in the store with the IDs of the spared batches, one per line. It only saves time: nothing is removed because
 /// of it, and a pass rebuilds it if it is missing.
@@ -115,14 +117,28 @@ fn has_unfinished_batch_expired(batch_dir: &Path, age: Duration) -> bool {
     if (has_started && age < UNFINISHED_RETENTION) || handover_holder(batch_dir).is_some() {
         return false;
     }
-    if !DetachRecord::exists(batch_dir).unwrap_or(true) {
-        return true;
+    if DetachRecord::exists(batch_dir).unwrap_or(true) {
+        return false;
     }
-    // The local journal of a detached batch does not change while the batch runs.
-    let end_marker = DetachRecord::cached_progress(batch_dir).and_then(|progress| progress.end_marker);
-    end_marker.is_some_and(|marker| {
-        Duration::from_millis(titan_system::now_ms().saturating_sub(marker.at_ms)) >= UNFINISHED_RETENTION
-    })
+    if has_started && holds_only_copy(batch_dir) {
+        // Finding that out has read the journal, so postpone the next check by a whole period. If this fails, the next
+        // pass checks again.
+        let journal = fs::File::open(batch_dir.join(super::journal::JOURNAL_FILE));
+        let _ = journal.and_then(|journal| journal.set_modified(titan_fs::cache::wall_clock()));
+        return false;
+    }
+    true
+}
+
+/// Returns true if an unfinished batch is protected, or if a resume may deliver results that nobody has seen.
+fn holds_only_copy(batch_dir: &Path) -> bool {
+    let has_unseen_results = |recovered: RecoveredState| {
+        let has_completed = |outcome: &TaskOutcome| outcome.state == TaskLifecycle::Completed;
+        // Hosts store the results of the attempts that finish after their manager is gone.
+        !recovered.unconfirmed_hosts().is_empty() || recovered.unreported_outcomes().any(has_completed)
+    };
+    !protections(batch_dir, /* has_expired */ true).is_empty()
+        || view::recover_state(batch_dir).is_ok_and(has_unseen_results)
 }
 
 #[cfg(test)]

@@ -1,7 +1,7 @@
 //! The rule for removing a finished batch, which `titan clean` and retention share.
 //!
 //! A batch is *protected* while it holds the only copy of something, or is needed to reach such a copy. A protected
-//! batch is removed only when it expires, or by force.
+//! batch is removed only by force. Files that can be made again protect it only for as long as hosts keep them.
 //!
 //! Ages are based on file modification times and the local clock. A wrong clock only affects how long a batch is kept.
 
@@ -20,8 +20,8 @@ use super::lock::lock_if_abandoned;
 use super::{saved_output, unfetched};
 
 pub(crate) const DAY: Duration = Duration::from_hours(24);
-/// The minimum time for which a protected batch is kept. Hosts retain a batch's files for as long.
-const MIN_PROTECTED_RETENTION: Duration = DAY.saturating_mul(14);
+/// The minimum time for which expiring files protect a batch. Hosts retain them for as long.
+const EXPIRING_FILES_RETENTION: Duration = DAY.saturating_mul(14);
 /// How long failed and cancelled batches are kept.
 const UNSUCCESSFUL_RETENTION: Duration = DAY.saturating_mul(30);
 
@@ -49,7 +49,7 @@ pub enum KeepReason {
 /// Decides which batches are removed.
 #[derive(Debug, Clone, Copy)]
 pub enum RemovalRule {
-    /// Finished batches, unless they are protected and have not expired under these options.
+    /// Finished batches, unless they are protected. The options determine when expiring files stop protecting them.
     Unprotected(StateOptions),
     /// All finished batches.
     Forced,
@@ -78,30 +78,46 @@ impl RemovalRule {
         let Ok(lock) = lock_if_abandoned(batch_dir) else { return Err(vec![KeepReason::Running]) };
         let state = EndMarker::read(batch_dir).ok_or_else(|| vec![KeepReason::Interrupted])?.state;
         let has_expired =
-            |options| age_since(last_modified(batch_dir)) >= retention(state, options).max(MIN_PROTECTED_RETENTION);
+            |options| age_since(last_modified(batch_dir)) >= retention(state, options).max(EXPIRING_FILES_RETENTION);
         let reasons = match self {
-            Self::Unprotected(options) if !has_expired(options) => protections(batch_dir),
-            Self::Unprotected(_) | Self::Forced => Vec::new(),
+            Self::Unprotected(options) => protections(batch_dir, has_expired(options)),
+            Self::Forced => Vec::new(),
         };
         if reasons.is_empty() { Ok(RemovableBatch { state, batch_dir, _lock: lock }) } else { Err(reasons) }
     }
 }
 
-fn protections(batch_dir: &Path) -> Vec<KeepReason> {
+/// Returns the reasons to keep a batch that is not running. `has_expired` is true if its expiring files are gone.
+pub(crate) fn protections(batch_dir: &Path, has_expired: bool) -> Vec<KeepReason> {
+    let has_permanent_files =
+        || unfetched::list(batch_dir).is_none_or(|list| list.iter().any(|files| !files.can_expire));
     let checks = [
         (KeepReason::UnreadOutput, saved_output::has_unread_output(batch_dir)),
         (KeepReason::UnprintedOutput, batch_dir.join(UNPRINTED_MARKER).exists()),
-        (KeepReason::UnfetchedFiles, unfetched::may_exist(batch_dir)),
-        (KeepReason::Backups, contains_file(&batch_dir.join(REPLACED_DIR))),
+        (KeepReason::UnfetchedFiles, if has_expired { has_permanent_files() } else { unfetched::may_exist(batch_dir) }),
+        (KeepReason::Backups, total_file_bytes(&batch_dir.join(REPLACED_DIR)).is_some()),
         (KeepReason::RemoteCopy, DetachRecord::last_leftover(batch_dir).is_some()),
     ];
     checks.into_iter().filter_map(|(reason, applies)| applies.then_some(reason)).collect()
 }
 
-/// Returns `true` if `dir` exists and has anything but directories below it.
-fn contains_file(dir: &Path) -> bool {
-    let mut entries = fs::read_dir(dir).into_iter().flatten().flatten();
-    entries.any(|entry| !entry.file_type().is_ok_and(|file_type| file_type.is_dir()) || contains_file(&entry.path()))
+/// Returns the size of what only the user removes from a batch that is not running: its unread output, its backups,
+/// and the results that `titan fetch` has yet to download.
+pub fn waiting_bytes(batch_dir: &Path) -> u64 {
+    let unfetched_files = unfetched::list(batch_dir).into_iter().flatten().filter(|files| !files.can_expire);
+    let backup_bytes = total_file_bytes(&batch_dir.join(REPLACED_DIR)).unwrap_or(0);
+    // The sizes come from hosts, so they may be absurd.
+    let sizes = unfetched_files.map(|files| files.size_bytes);
+    sizes.fold(saved_output::unread_bytes(batch_dir) + backup_bytes, u64::saturating_add)
+}
+
+/// Returns the total size of everything but directories below `dir`, or `None` if there is nothing else.
+fn total_file_bytes(dir: &Path) -> Option<u64> {
+    let size_of = |entry: fs::DirEntry| match entry.metadata() {
+        Ok(metadata) if metadata.is_dir() => total_file_bytes(&entry.path()),
+        metadata => Some(metadata.map_or(0, |metadata| metadata.len())),
+    };
+    fs::read_dir(dir).into_iter().flatten().flatten().filter_map(size_of).reduce(u64::saturating_add)
 }
 
 /// Returns how long a batch that has finished in `state` is kept if it is not protected.

@@ -93,6 +93,10 @@ impl RetainedFileIndex {
         Self { checkpointed_jobs: jobs.map(|(_, id)| id).collect(), ..self }
     }
 
+    pub fn has_completed_task(&self, task: TaskId, attempt: AttemptId) -> bool {
+        self.completing_attempts.get(&task) == Some(&Some(attempt))
+    }
+
     fn was_completed_by_another_attempt(&self, task: TaskId, attempt: AttemptId) -> bool {
         self.completing_attempts.get(&task).is_some_and(|completing_attempt| *completing_attempt != Some(attempt))
     }

@@ -41,6 +41,11 @@ pub(crate) fn has_unread_output(batch_dir: &Path) -> bool {
     saved_bytes(batch_dir) != super::read_json::<[u64; 2]>(&batch_dir.join(READ_BYTES_FILE)).unwrap_or_default()
 }
 
+pub(crate) fn unread_bytes(batch_dir: &Path) -> u64 {
+    let read_bytes = super::read_json::<[u64; 2]>(&batch_dir.join(READ_BYTES_FILE)).unwrap_or_default();
+    saved_bytes(batch_dir).into_iter().zip(read_bytes).map(|(saved, read)| saved.saturating_sub(read)).sum()
+}
+
 fn saved_bytes(batch_dir: &Path) -> [u64; 2] {
     [STDOUT_FILE, STDERR_FILE].map(|name| fs::metadata(batch_dir.join(name)).map_or(0, |metadata| metadata.len()))
 }

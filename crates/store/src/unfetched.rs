@@ -31,6 +31,12 @@ pub struct UnfetchedFiles {
     pub task: TaskId,
     /// The host that retains the files, or `None` if they are in the batch directory.
     pub host: Option<String>,
+    /// The total size, or 0 if it is unknown.
+    #[serde(default)]
+    pub size_bytes: u64,
+    /// Whether the files can be made again: they are from a failed attempt, or beside declared outputs.
+    #[serde(default)]
+    pub can_expire: bool,
 }
 
 /// The unfetched files of a finished batch.
@@ -50,7 +56,7 @@ impl UnfetchedList {
         if let Some(entries) = super::read_json(&batch_dir.join(UNFETCHED_FILE)) {
             return Some(to_list(entries));
         }
-        let list = to_list(local_files(batch_dir).chain(remote_files(batch_dir).ok()?).collect());
+        let list = to_list(derive(batch_dir)?);
         list.save();
         Some(list)
     }
@@ -80,9 +86,26 @@ pub(crate) fn may_exist(batch_dir: &Path) -> bool {
         || UnfetchedList::load(batch_dir).is_none_or(|list| !list.entries.is_empty())
 }
 
+/// Returns the unfetched files of a batch that is not running, or `None` if its journal is unreadable.
+pub(crate) fn list(batch_dir: &Path) -> Option<Vec<UnfetchedFiles>> {
+    UnfetchedList::load(batch_dir).map(|list| list.entries).or_else(|| derive(batch_dir))
+}
+
+fn derive(batch_dir: &Path) -> Option<Vec<UnfetchedFiles>> {
+    Some(local_files(batch_dir).chain(remote_files(batch_dir).ok()?).collect())
+}
+
 fn local_files(batch_dir: &Path) -> impl Iterator<Item = UnfetchedFiles> {
-    let archives = [UNDELIVERED_DIR, CHECKPOINTS_DIR].into_iter().flat_map(|name| files_in(batch_dir.join(name)));
-    archives.filter_map(|path| Some(UnfetchedFiles { task: TaskId::parse(path.file_name()?.to_str()?)?, host: None }))
+    [UNDELIVERED_DIR, CHECKPOINTS_DIR].into_iter().flat_map(|name| {
+        files_in(batch_dir.join(name)).filter_map(move |path| {
+            Some(UnfetchedFiles {
+                task: TaskId::parse(path.file_name()?.to_str()?)?,
+                host: None,
+                size_bytes: path.metadata().map_or(0, |metadata| metadata.len()),
+                can_expire: name == CHECKPOINTS_DIR,
+            })
+        })
+    })
 }
 
 fn remote_files(batch_dir: &Path) -> Result<Vec<UnfetchedFiles>, Error> {
@@ -90,15 +113,23 @@ fn remote_files(batch_dir: &Path) -> Result<Vec<UnfetchedFiles>, Error> {
     let batch = BatchSpecification::read(batch_dir, &reject_legacy).unwrap_or_default().batch;
     let history = BatchHistory::read(batch_dir)?;
     let index = RetainedFileIndex::new(&history).with_checkpointed_jobs(&batch.jobs);
-    let reported = index.reports.iter().map(|(host, report)| (host.as_str(), report.task, report.attempt));
+    let reported =
+        index.reports.iter().map(|(host, report)| (host.as_str(), report.task, report.attempt, report.total_bytes));
     let pod_names = known_hosts::pod_names(batch_dir, &batch);
     // These cover the fetches before the batch finished. An unreadable manifest leaves its attempts unfetched.
     let manifests: String = files_in(batch_dir.join(FETCHED_DIR)).flat_map(fs::read_to_string).collect();
     let fetched_attempts: BTreeSet<AttemptId> = manifests.lines().filter_map(AttemptId::parse).collect();
-    let attempts = reported.chain(unreported_attempts(batch_dir, &batch, &history)?).filter(|(host, task, attempt)| {
+    let unreported = unreported_attempts(batch_dir, &batch, &history)?.into_iter();
+    let attempts = reported.chain(unreported.map(|(host, task, attempt)| (host, task, attempt, 0)));
+    let attempts = attempts.filter(|(host, task, attempt, _)| {
         !index.is_superseded(*task, *attempt) && !pod_names.contains(*host) && !fetched_attempts.contains(attempt)
     });
-    Ok(attempts.map(|(host, task, _)| UnfetchedFiles { task, host: Some(host.to_owned()) }).collect())
+    let describe = |(host, task, attempt, size_bytes): (&str, TaskId, AttemptId, u64)| {
+        let declares_outputs = batch.jobs.get(task.job.0 as usize).is_some_and(|job| !job.outputs.is_empty());
+        let can_expire = declares_outputs || !index.has_completed_task(task, attempt);
+        UnfetchedFiles { task, host: Some(host.to_owned()), size_bytes, can_expire }
+    };
+    Ok(attempts.map(describe).collect())
 }
 
 /// Returns the remote attempts that ended while no manager was connected, so that their files were not reported.

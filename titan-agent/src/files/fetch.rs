@@ -347,7 +347,8 @@ impl BlobFetcher {
     }
 
     fn storage_failure(&self, error: &dyn std::error::Error) -> AttemptOutcome {
-        AttemptOutcome::host_degraded(format!("cannot store files on {}: {error}", self.host_name))
+        let note = super::retained::full_disk_note();
+        AttemptOutcome::host_degraded(format!("cannot store files on {}: {error}{note}", self.host_name))
     }
 
     fn on_downloaded(&mut self, blob: BlobId, single_use_file: Option<TempBlobFile>) {

@@ -1,9 +1,14 @@
-//! Retains the files that tasks wrote but the manager did not download, until `titan fetch` retrieves them or they
-//! expire.
+//! Retains the files that tasks wrote but the manager did not download, for `titan fetch`.
 //!
-//! The files are stored in the host's cache directory, under `kept/<batch key>/<task>_<attempt>`. The results that an
-//! exiting agent stores share their limits, and are in `kept/<batch key>/results-<rendezvous name>`.
+//! The files are stored in the host's cache directory, under `kept/<batch key>`:
+//!
+//! | Path | Contents | Removed by |
+//! |---|---|---|
+//! | `<task>_<attempt>` | The only results of a completed task | The user |
+//! | `results-<rendezvous name>` | The results that an exiting agent has stored | The next agent, or the user |
+//! | `expiring/<task>_<attempt>` | What can be made again, or was fetched | A size limit and an age limit |
 
+use std::collections::BTreeSet;
 use std::fs::{self, DirBuilder, File, Permissions};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{DirBuilderExt, PermissionsExt, symlink};
@@ -14,7 +19,7 @@ use std::{fmt, io};
 
 use serde::{Deserialize, Serialize};
 use titan_blobs::archive::relative_symlink_target;
-use titan_fs::{as_path, cache};
+use titan_fs::{as_path, cache, parent_dir};
 use titan_platform::sync::lock;
 use titan_proto::files::parent_dirs;
 use titan_proto::id::{AttemptId, TaskId};
@@ -27,31 +32,42 @@ use super::walk::walk;
 use crate::units::format_bytes;
 
 const CACHE_SUBDIR: &str = "kept";
-/// Maximum total size of the retained files on a host.
+/// The directory for a batch's files of [`Retention::Limited`].
+const EXPIRING_DIR: &str = "expiring";
+/// Maximum total size of the expiring files on a host.
 const MAX_RETAINED_BYTES: u64 = 10 << 30;
-/// How long a batch's files are retained after the last attempt that added any.
+/// How long a batch's expiring files are retained after the last attempt that added any.
 const MAX_AGE: Duration = Duration::from_hours(14 * 24);
 /// Each file and directory counts as at least this size, so that a size limit also bounds the number of files.
 pub(super) const MIN_ACCOUNTED_BYTES: u64 = 4 << 10;
+
+/// How long the ordinary files of an attempt are retained. Its caches are always limited.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Retention {
+    /// The files are what a completed task has produced, because it declares no outputs.
+    Permanent,
+    /// The attempt has failed, or the files are beside its declared outputs.
+    Limited,
+}
 
 /// The retained files of one batch on this host.
 #[derive(Debug)]
 pub(crate) struct RetainedFileStore {
     /// Identifies the batch. Unlike the batch ID, the key is unique across machines.
     pub(crate) batch_key: u64,
-    /// The disk usage of all retained files, measured on first use.
+    /// The disk usage of all expiring files, measured on first use.
     usage: Mutex<Option<RetainedUsage>>,
     evictor: Arc<CacheEvictor>,
 }
 
 #[derive(Debug)]
 struct RetainedUsage {
-    /// The directory of the current batch.
+    /// The [`EXPIRING_DIR`] of the current batch.
     batch_dir: PathBuf,
     /// The limit for all batches together.
     max_bytes: u64,
     batch_bytes: u64,
-    /// The directories of other batches and their sizes in bytes, newest first.
+    /// The same directories of other batches and their sizes in bytes, newest first.
     other_batches: Vec<(PathBuf, u64)>,
 }
 
@@ -75,16 +91,41 @@ impl fmt::Display for AttemptKey {
     }
 }
 
+/// Returns the existing and possible directories of a batch that hold the directories of attempts.
+fn parents_of_attempts(batch_key: u64) -> impl Iterator<Item = PathBuf> {
+    batch_dirs(batch_key).flat_map(|batch_dir| [batch_dir.join(EXPIRING_DIR), batch_dir])
+}
+
+fn batch_dirs(batch_key: u64) -> impl Iterator<Item = PathBuf> {
+    cache::existing_dirs().map(move |cache_dir| batch_dir(&cache_dir.join(CACHE_SUBDIR), batch_key))
+}
+
+fn batch_dir(retained_dir: &Path, batch_key: u64) -> PathBuf {
+    retained_dir.join(format!("{batch_key:016x}"))
+}
+
 /// Lists the attempts of a batch that have retained files.
-pub(crate) fn list_attempts(batch_key: u64) -> impl Iterator<Item = AttemptKey> {
-    cache::subdirectory_entries(format!("{CACHE_SUBDIR}/{batch_key:016x}"))
-        .filter_map(|path| AttemptKey::parse(path.file_name()?.to_str()?))
+pub(crate) fn list_attempts(batch_key: u64) -> BTreeSet<AttemptKey> {
+    let paths = parents_of_attempts(batch_key).flat_map(|parent| cache::dir_entries(&parent));
+    paths.filter_map(|path| AttemptKey::parse(path.file_name()?.to_str()?)).collect()
 }
 
 /// Returns the directories that hold an attempt's retained files.
 pub(crate) fn attempt_dirs(batch_key: u64, attempt: AttemptKey) -> impl Iterator<Item = PathBuf> {
-    let rel_dir = format!("{CACHE_SUBDIR}/{batch_key:016x}/{attempt}");
-    cache::existing_dirs().map(move |cache_dir| cache_dir.join(&rel_dir)).filter(|dir| dir.is_dir())
+    parents_of_attempts(batch_key).map(move |parent| parent.join(attempt.to_string())).filter(|dir| dir.is_dir())
+}
+
+/// Lets the files of an attempt expire, because the user has a copy of them.
+pub(crate) fn release(batch_key: u64, attempt: AttemptKey, evictor: &CacheEvictor) -> io::Result<()> {
+    for batch_dir in batch_dirs(batch_key) {
+        let attempt_dir = batch_dir.join(attempt.to_string());
+        let mut files = Vec::new();
+        walk(&attempt_dir, |rel_path, metadata| files.extend((!metadata.is_dir()).then(|| rel_path.to_vec())));
+        let expiring_dir = batch_dir.join(EXPIRING_DIR).join(attempt.to_string());
+        move_files(&attempt_dir, &expiring_dir, files.iter().map(Vec::as_slice), evictor)?;
+        cache::force_remove(&attempt_dir);
+    }
+    Ok(())
 }
 
 /// Returns the files in which previous agents of this name have stored results.
@@ -107,13 +148,19 @@ pub(crate) fn full_disk_note() -> &'static str {
     })
 }
 
-/// Deletes the files of batches that are older than [`MAX_AGE`].
+/// Deletes the expiring files of batches that are older than [`MAX_AGE`].
 pub(crate) fn remove_expired() {
-    let is_expired =
-        |batch_dir: &PathBuf| fs::metadata(batch_dir).is_ok_and(|metadata| cache::age(&metadata) > MAX_AGE);
-    for batch_dir in cache::subdirectory_entries(CACHE_SUBDIR).filter(is_expired) {
-        cache::force_remove(&batch_dir);
+    let is_expired = |dir: &PathBuf| fs::metadata(dir).is_ok_and(|metadata| cache::age(&metadata) > MAX_AGE);
+    let expiring_dirs = cache::subdirectory_entries(CACHE_SUBDIR).map(|batch_dir| batch_dir.join(EXPIRING_DIR));
+    for expiring_dir in expiring_dirs.filter(is_expired) {
+        remove_expiring_dir(&expiring_dir);
     }
+}
+
+fn remove_expiring_dir(expiring_dir: &Path) {
+    cache::force_remove(expiring_dir);
+    // This fails if the batch has other files.
+    let _ = fs::remove_dir(parent_dir(expiring_dir));
 }
 
 impl RetainedFileStore {
@@ -123,7 +170,7 @@ impl RetainedFileStore {
 
     /// Creates the directory in which the agent of this name stores its results.
     pub(crate) fn create_results_dir(&self, rendezvous_name: &str) -> io::Result<PathBuf> {
-        let dir = self.with_usage(|usage| Ok(usage.batch_dir.join(results_dir_name(rendezvous_name))))?;
+        let dir = self.batch_dir()?.join(results_dir_name(rendezvous_name));
         self.evictor.retry_if_full(&dir, || fs::create_dir_all(&dir)).map(|()| dir)
     }
 
@@ -135,13 +182,12 @@ impl RetainedFileStore {
         sent_dir: Option<&Path>,
         rel_paths: &[Vec<u8>],
     ) -> io::Result<Vec<PathBuf>> {
-        let attempt_dir = self.with_usage(|usage| Ok(usage.batch_dir.join(attempt_key.to_string())))?;
+        let attempt_dir = self.batch_dir()?.join(attempt_key.to_string());
         let paths: Vec<PathBuf> = rel_paths.iter().map(|rel_path| attempt_dir.join(as_path(rel_path))).collect();
         for (rel_path, path) in rel_paths.iter().zip(&paths) {
             if !path.exists() {
                 let sent_dir = sent_dir.ok_or(io::ErrorKind::NotFound)?;
                 let source = sent_dir.join(as_path(rel_path));
-                self.reserve(source.metadata()?.len())?;
                 move_files(sent_dir, &attempt_dir, [&rel_path[..]].into_iter(), &self.evictor)?;
                 // The source remains if it was copied, and would be copied again with the attempt's other files.
                 cache::force_remove(&source);
@@ -150,44 +196,55 @@ impl RetainedFileStore {
         Ok(paths)
     }
 
-    /// Reserves space for the batch, within [`MAX_RETAINED_BYTES`].
-    pub(crate) fn reserve(&self, additional_bytes: u64) -> io::Result<()> {
-        self.with_usage(|usage| usage.reserve(additional_bytes))
-    }
-
-    fn with_usage<T>(&self, action: impl FnOnce(&mut RetainedUsage) -> io::Result<T>) -> io::Result<T> {
-        match &mut *lock(&self.usage) {
-            Some(usage) => action(usage),
-            unmeasured_usage => {
-                let retained_dir =
-                    self.evictor.retry_if_full(&cache::preferred_dir(), || cache::create_subdirectory(CACHE_SUBDIR))?;
-                action(unmeasured_usage.insert(RetainedUsage::measure(
-                    retained_dir,
-                    self.batch_key,
-                    MAX_RETAINED_BYTES,
-                )))
-            }
-        }
+    fn batch_dir(&self) -> io::Result<PathBuf> {
+        let create_dir = || cache::create_subdirectory(CACHE_SUBDIR);
+        Ok(batch_dir(&self.evictor.retry_if_full(&cache::preferred_dir(), create_dir)?, self.batch_key))
     }
 
     /// Moves the changed files from `task_dir` into the host's cache directory. Returns `None` if there are no files to
-    /// retain.
+    /// retain. Fails if permanent files are lost; for any others, it calls `warn`.
     pub(crate) fn retain(
         &self,
         attempt_key: AttemptKey,
         task_dir: &Path,
-        mut changes: Vec<FileChange>,
-        warn: impl FnOnce(String),
+        changes: Vec<FileChange>,
+        retention: Retention,
+        warn: impl Fn(String),
     ) -> io::Result<Option<RetainedFiles>> {
-        changes.retain(|change| change.role != ChangeRole::Disposable);
-        if changes.iter().all(|change| change.is_dir) {
-            return Ok(None);
+        let (mut retained, limited): (Vec<_>, Vec<_>) = changes
+            .into_iter()
+            .filter(|change| change.role != ChangeRole::Disposable)
+            .partition(|change| retention == Retention::Permanent && change.role == ChangeRole::Output);
+        if has_files(&retained) {
+            self.move_changes(task_dir, &self.batch_dir()?.join(attempt_key.to_string()), &retained)?;
         }
+        if has_files(&limited) {
+            match self.retain_limited(attempt_key, task_dir, limited, &warn) {
+                Ok(limited) => retained.extend(limited),
+                Err(error) => warn(format!("cannot keep files that were not downloaded, so they are deleted: {error}")),
+            }
+        }
+        Ok(summarize(attempt_key, &retained))
+    }
+
+    /// Retains as many of `changes` as the limit allows, and returns those.
+    fn retain_limited(
+        &self,
+        attempt_key: AttemptKey,
+        task_dir: &Path,
+        mut changes: Vec<FileChange>,
+        warn: &dyn Fn(String),
+    ) -> io::Result<Vec<FileChange>> {
         // The final term accounts for the attempt's own directory.
         let accounted_bytes = |changes: &[FileChange]| {
             changes.iter().map(|change| change.size_bytes.max(MIN_ACCOUNTED_BYTES)).sum::<u64>() + MIN_ACCOUNTED_BYTES
         };
-        let batch_dir = self.with_usage(|usage| {
+        let attempt_dir = {
+            let mut usage = lock(&self.usage);
+            let usage = match &mut *usage {
+                Some(usage) => usage,
+                unmeasured => unmeasured.insert(RetainedUsage::measure(&self.batch_dir()?, MAX_RETAINED_BYTES)),
+            };
             if let Some(cache_change) = changes.iter().find(|change| change.role == ChangeRole::Cache)
                 && !usage.has_space_for_caches(accounted_bytes(&changes))
             {
@@ -198,12 +255,19 @@ impl RetainedFileStore {
                 changes.retain(|change| change.role != ChangeRole::Cache);
             }
             usage.reserve(accounted_bytes(&changes))?;
-            Ok(usage.batch_dir.clone())
-        })?;
-        let files = changes.iter().filter(|change| !change.is_dir).map(|change| &change.path[..]);
-        move_files(task_dir, &batch_dir.join(attempt_key.to_string()), files, &self.evictor)?;
-        Ok(summarize(attempt_key, &changes))
+            usage.batch_dir.join(attempt_key.to_string())
+        };
+        self.move_changes(task_dir, &attempt_dir, &changes).map(|()| changes)
     }
+
+    fn move_changes(&self, task_dir: &Path, attempt_dir: &Path, changes: &[FileChange]) -> io::Result<()> {
+        let files = changes.iter().filter(|change| !change.is_dir).map(|change| &change.path[..]);
+        move_files(task_dir, attempt_dir, files, &self.evictor)
+    }
+}
+
+fn has_files(changes: &[FileChange]) -> bool {
+    changes.iter().any(|change| !change.is_dir)
 }
 
 /// Describes the files among `changes` that are worth retaining. Returns `None` if there are none.
@@ -228,11 +292,11 @@ fn accounted_dir_bytes(dir: &Path) -> u64 {
 }
 
 impl RetainedUsage {
-    fn measure(retained_dir: PathBuf, batch_key: u64, max_bytes: u64) -> Self {
-        let mut other_batches: Vec<PathBuf> = cache::dir_entries(&retained_dir).collect();
-        let mut batch_dir = retained_dir;
-        batch_dir.push(format!("{batch_key:016x}"));
-        other_batches.retain(|dir| *dir != batch_dir);
+    fn measure(batch_dir: &Path, max_bytes: u64) -> Self {
+        let mut other_batches: Vec<PathBuf> =
+            cache::dir_entries(parent_dir(batch_dir)).map(|dir| dir.join(EXPIRING_DIR)).collect();
+        let batch_dir = batch_dir.join(EXPIRING_DIR);
+        other_batches.retain(|dir| *dir != batch_dir && dir.exists());
         other_batches.sort_by_cached_key(|dir| {
             std::cmp::Reverse(fs::metadata(dir).and_then(|metadata| metadata.modified()).ok())
         });
@@ -266,7 +330,7 @@ impl RetainedUsage {
         while self.total_bytes() > self.max_bytes
             && let Some((oldest, _)) = self.other_batches.pop()
         {
-            cache::force_remove(&oldest);
+            remove_expiring_dir(&oldest);
         }
         Ok(())
     }
@@ -338,16 +402,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn reserve_evicts_older_batches_but_never_current_batch() {
+    fn reserve_evicts_only_expiring_files_of_other_batches() {
         let root = tempfile::tempdir().unwrap();
-        for (name, age_hours) in [("old", 2), ("new", 1)] {
-            fs::create_dir(root.path().join(name)).unwrap();
+        for (name, age_hours) in [("old/expiring", 2), ("new/expiring", 1), ("oldest/0.0_1-1", 3)] {
+            fs::create_dir_all(root.path().join(name)).unwrap();
             fs::write(root.path().join(name).join("file"), vec![0; 40_000]).unwrap();
             let mtime = cache::wall_clock() - Duration::from_hours(age_hours);
             File::open(root.path().join(name)).unwrap().set_modified(mtime).unwrap();
         }
         let batches_exist = || ["old", "new"].map(|name| root.path().join(name).exists());
-        let mut usage = RetainedUsage::measure(root.path().to_owned(), 1, 100_000);
+        let mut usage = RetainedUsage::measure(&root.path().join("current"), 100_000);
         assert!(!usage.has_space_for_caches(20_000));
         usage.reserve(20_000).unwrap();
         assert_eq!(batches_exist(), [true, true]);
@@ -355,5 +419,8 @@ mod tests {
         assert_eq!(batches_exist(), [false, true]);
         assert!(usage.reserve(80_000).is_err());
         assert_eq!(batches_exist(), [false, true]);
+        usage.reserve(70_000).unwrap();
+        assert_eq!(batches_exist(), [false, false]);
+        assert!(root.path().join("oldest/0.0_1-1/file").exists());
     }
 }

@@ -9,13 +9,14 @@ use std::ffi::{CStr, CString, OsStr, OsString};
 use std::os::unix::ffi::OsStrExt;
 use std::sync::{Arc, OnceLock};
 
-use titan_proto::command::{CONDA_DIR_ENV, SETUP_DIR_ENV, VENV_DIR_ENV};
+use titan_proto::command::{CONDA_DIR_ENV, EPHEMERAL_HOST_ENV, SETUP_DIR_ENV, VENV_DIR_ENV};
 
 use crate::env_vars;
 
 /// Variables that tasks never inherit. Some configure the agent. The others describe the enclosing task when Titan
 /// itself is run from inside a task.
-const NON_INHERITED_VARS: [&str; 13] = [
+const NON_INHERITED_VARS: [&str; 14] = [
+    EPHEMERAL_HOST_ENV,
     env_vars::LIFELINE_FD,
     titan_faults::VARIABLE,
     env_vars::SCRATCH_ID,

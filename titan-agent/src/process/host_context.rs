@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use titan_platform::fd_limit;
 use titan_platform::sync::lock;
+use titan_proto::command::EPHEMERAL_HOST_ENV;
 use titan_proto::message::{MAX_REASON_CHARS, SessionConfig, ToManager};
 
 use super::disk_space::DiskSpaceGuard;
@@ -44,6 +45,8 @@ pub(crate) struct HostContext {
     pub(super) workspace_pool: Arc<WorkspacePool>,
     /// Stores the files that tasks wrote but the manager did not download.
     pub(crate) retained_store: RetainedFileStore,
+    /// Whether the retained files are deleted with this host, as in a pod.
+    pub(super) is_ephemeral: bool,
     pub(super) output_cache: OutputCache,
     pub(super) disk_space: DiskSpaceGuard,
     /// Total size of the build caches, such as `target/`, that the agent has sent to the manager for use by dependent
@@ -86,6 +89,7 @@ impl HostContext {
             name: host,
             workspace_pool: Arc::clone(&scratch.evictor.workspace_pool),
             retained_store: RetainedFileStore::new(retention_key, Arc::clone(&scratch.evictor)),
+            is_ephemeral: std::env::var_os(EPHEMERAL_HOST_ENV).is_some(),
             scratch,
             resources: Arc::default(),
             services,

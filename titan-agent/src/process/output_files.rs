@@ -36,6 +36,12 @@ pub(super) enum SendOutputsError {
     Stopped,
 }
 
+impl SendOutputsError {
+    fn new(error: io::Error, was_stopped: bool) -> Self {
+        if was_stopped { Self::Stopped } else { Self::Failed(error.into()) }
+    }
+}
+
 /// Collects the task's output files and writes them to the attempt's output stream. Polls `is_stop_requested` while
 /// blocked by backpressure.
 pub(super) fn send(
@@ -46,7 +52,8 @@ pub(super) fn send(
     let outputs = &attempt.command.outputs;
     let runs_in_project_copy = attempt.job.spec.project.is_some();
     if outputs.is_empty() {
-        return Ok(());
+        let loses_files = attempt.host.is_ephemeral && attempt.replica.is_none();
+        return if loses_files { send_undeclared(attempt, task_dir, is_stop_requested) } else { Ok(()) };
     }
     let (workspace, changes, open_paths) = task_dir.scan_changes();
     let sends_all_changes = runs_in_project_copy && *outputs == [OutputPattern::everything()];
@@ -165,9 +172,7 @@ pub(super) fn send(
             cache_changes.pack(&workspace.path, cache_root, &mut write_record)
         })
     };
-    pack_outputs().map_err(|error| {
-        if was_stopped { SendOutputsError::Stopped } else { SendOutputsError::Failed(error.into()) }
-    })?;
+    pack_outputs().map_err(|error| SendOutputsError::new(error, was_stopped))?;
     if attempt.job.caches_outputs.load(Ordering::Relaxed) {
         let cache_paths = sendable_caches.values().flat_map(BuildCacheChanges::written_paths);
         for relative_path in sent_paths.iter().chain(cache_paths).take_while(|_| !is_stop_requested()) {
@@ -177,6 +182,27 @@ pub(super) fn send(
     }
     task_dir.sent_paths = sent_paths;
     task_dir.warn_about_outputs(open_output.as_deref(), withheld_output.as_deref());
+    Ok(())
+}
+
+/// Sends the files of a task without outputs. The manager stores them for `titan fetch`, and not in the project.
+fn send_undeclared(
+    attempt: &mut CommandAttempt,
+    task_dir: &mut TaskDirectory,
+    is_stop_requested: impl Fn() -> bool,
+) -> Result<(), SendOutputsError> {
+    let (workspace, changes, _) = task_dir.scan_changes();
+    let files = changes.writes.iter().filter(|change| change.role == ChangeRole::Output && !change.is_dir);
+    let OutputPaths { paths, .. } =
+        OutputPaths::partition(&workspace.path, files.map(|change| change.path.clone()).collect());
+    let mut was_stopped = false;
+    let mut write_record = |channel, bytes: &[u8]| {
+        attempt.sink.write_record_blocking(channel, bytes, &is_stop_requested).inspect_err(|_| was_stopped = true)
+    };
+    let pack =
+        |path: &Vec<u8>| archive::pack_entry(&workspace.path, path, ContentSource::Inline, None, &mut write_record);
+    paths.iter().try_for_each(pack).map_err(|error| SendOutputsError::new(error, was_stopped))?;
+    task_dir.sent_paths = paths.into_iter().collect();
     Ok(())
 }
 

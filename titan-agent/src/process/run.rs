@@ -24,12 +24,13 @@ use super::service::ServiceReplica;
 use super::spawn::CommandStartError;
 use super::start::{RunningCommand, start_command};
 use super::stop::is_stop_requested;
-use super::task_dir::TaskDirectory;
+use super::task_dir::{TaskDirectory, UnsentFiles};
 use super::worker::idle::IdleWorker;
 use super::worker::pool::WorkerPool;
 use super::worker::{WorkerExit, WorkerSession};
 use crate::attempt_events::AttemptEvent;
 use crate::core::AttemptCompletion;
+use crate::files::retained;
 use crate::suspension::SuspendAwareStopwatch;
 
 /// Polling interval while waiting for leftover processes to exit.
@@ -78,7 +79,8 @@ fn run_with_stop_pipe(
             Ok(command) => command,
             Err(error) => {
                 if let Some(task_dir) = task_dir {
-                    task_dir.release(/* should_retain_unsent */ false);
+                    // Only the files of a completed attempt can cause an error.
+                    let _ = task_dir.release(UnsentFiles::Discard);
                 }
                 return match error {
                     CommandStartError::ResourceShortage(error) => Err(error),
@@ -92,19 +94,19 @@ fn run_with_stop_pipe(
             // Another worker gets the task. This repeats only while there are idle workers that have exited.
             drop(command);
             if let Some(task_dir) = task_dir {
-                task_dir.release(/* should_retain_unsent */ true);
+                task_dir.release_idle();
             }
             continue;
         };
         let is_worker_running = end.is_worker_running;
-        let completion = command.complete(attempt, stop_pipe, task_dir.as_mut(), end);
-        let should_retain_files =
-            task_dir.as_mut().is_some_and(|task_dir| settle_files(attempt, task_dir, &completion));
-        match command.worker.take() {
+        let mut completion = command.complete(attempt, stop_pipe, task_dir.as_mut(), end);
+        let unsent =
+            task_dir.as_mut().map_or(UnsentFiles::Discard, |task_dir| settle_files(attempt, task_dir, &completion));
+        let retained = match command.worker.take() {
             Some(session) if is_worker_running => {
                 command.process.resources.release_cores();
-                let is_dir_reusable =
-                    task_dir.as_mut().is_none_or(|task_dir| task_dir.finish_task(should_retain_files));
+                let finished = task_dir.as_mut().map_or(Ok(true), |task_dir| task_dir.finish_task(unsent));
+                let is_dir_reusable = matches!(finished, Ok(true));
                 let worker = IdleWorker {
                     session,
                     process: command.process,
@@ -112,22 +114,28 @@ fn run_with_stop_pipe(
                     host: Arc::clone(&attempt.host),
                     reporter: attempt.reporter.clone(),
                 };
-                if is_dir_reusable && worker.session.is_reusable() { workers.put(worker) } else { workers.stop(worker) }
+                if is_dir_reusable && worker.session.is_reusable() {
+                    workers.put(worker)
+                } else {
+                    workers.stop(worker)
+                }
+                finished.map(drop)
             }
             _ => {
                 drop(command);
-                if let Some(task_dir) = task_dir {
-                    task_dir.release(should_retain_files);
-                }
+                task_dir.map_or(Ok(()), |task_dir| task_dir.release(unsent))
             }
+        };
+        if let Err(error) = retained {
+            fail_for_lost_files(&mut completion, &attempt.host.name, &error);
         }
         return Ok(completion);
     }
 }
 
-/// Decides which of an attempt's files count as sent. Returns true if the others must be retained.
-fn settle_files(attempt: &CommandAttempt, task_dir: &mut TaskDirectory, completion: &AttemptCompletion) -> bool {
-    let AttemptCompletion::CommandFinished { outcome, .. } = completion else { return false };
+/// Decides which of an attempt's files count as sent, and what happens to the others.
+fn settle_files(attempt: &CommandAttempt, task_dir: &mut TaskDirectory, completion: &AttemptCompletion) -> UnsentFiles {
+    let AttemptCompletion::CommandFinished { outcome, .. } = completion else { return UnsentFiles::Discard };
     // The manager stores only the outputs of a completed attempt, so treat those of any other attempt as unsent.
     if !matches!(outcome, AttemptOutcome::Completed(_)) {
         task_dir.sent_paths.clear();
@@ -136,9 +144,24 @@ fn settle_files(attempt: &CommandAttempt, task_dir: &mut TaskDirectory, completi
     // retain them only if the service declares outputs and none were sent.
     let are_files_wanted =
         attempt.replica.is_none() || (!attempt.command.outputs.is_empty() && task_dir.sent_paths.is_empty());
-    // The next attempt needs the space that this one has filled.
-    let lacked_space = matches!(outcome, AttemptOutcome::Failed { cause: FailureCause::CacheEvicted, .. });
-    are_files_wanted && !lacked_space
+    match outcome {
+        _ if !are_files_wanted => UnsentFiles::Discard,
+        // Other attempts need the space that this one has filled.
+        AttemptOutcome::Failed { cause: FailureCause::CacheEvicted, .. } => UnsentFiles::Discard,
+        AttemptOutcome::Completed(_) => UnsentFiles::OfCompletedAttempt,
+        _ => UnsentFiles::OfFailedAttempt,
+    }
+}
+
+/// Fails an attempt that has succeeded, but whose only results could not be retained.
+fn fail_for_lost_files(completion: &mut AttemptCompletion, host_name: &str, error: &io::Error) {
+    if let AttemptCompletion::CommandFinished { outcome, .. } = completion
+        && let AttemptOutcome::Completed(summary) = *outcome
+    {
+        let note = retained::full_disk_note();
+        let reason = format!("cannot keep the task's files on {host_name}: {error}{note}; declare them as outputs");
+        *outcome = AttemptOutcome::Failed { reason, cause: FailureCause::Task, result: Some(summary) };
+    }
 }
 
 impl RunningCommand {

@@ -11,7 +11,7 @@ mod reuse;
 
 use std::collections::BTreeSet;
 use std::fs;
-use std::io::PipeReader;
+use std::io::{self, PipeReader};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, PoisonError};
 use std::time::Instant;
@@ -29,7 +29,7 @@ use crate::attempt_events::{AttemptEvent, AttemptReporter};
 use crate::files::changes::FileChange;
 use crate::files::materialize::MaterializeError;
 use crate::files::pool::{WorkspacePermit, WorkspaceRequest, total_bytes};
-use crate::files::retained::{AttemptKey, move_files, summarize};
+use crate::files::retained::{AttemptKey, Retention, move_files, summarize};
 use crate::files::start_marker::changes_since;
 use crate::files::workspace::{OpenPaths, TaskWorkspace, WorkspaceChanges};
 use crate::files::{StagedInputs, project_cache};
@@ -63,6 +63,17 @@ pub(super) struct TaskDirectory {
     has_incomplete_inputs: bool,
     /// Paths of the outputs that were sent to the manager.
     pub(super) sent_paths: BTreeSet<Vec<u8>>,
+    /// How long to retain what a completed attempt has not sent.
+    completed_retention: Retention,
+}
+
+/// What to do with the files that an attempt wrote but did not send.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum UnsentFiles {
+    Discard,
+    OfFailedAttempt,
+    /// This includes what a persistent worker writes between its attempts.
+    OfCompletedAttempt,
 }
 
 /// The state of the process that a task directory was prepared for.
@@ -158,6 +169,7 @@ impl TaskDirectory {
                         cleaned_at: Instant::now(),
                         has_incomplete_inputs: false,
                         sent_paths: BTreeSet::new(),
+                        completed_retention: completed_retention(attempt),
                     });
                 }
                 Err(error) => {
@@ -190,13 +202,13 @@ impl TaskDirectory {
         (&self.workspace, changes, &self.open_paths)
     }
 
-    /// Removes the directory or returns it to the pool. If `should_retain_unsent` is set, the files that the task wrote
-    /// but that were not sent to the manager are first moved to the host cache.
-    pub(super) fn release(self, should_retain_unsent: bool) {
-        self.release_with(should_retain_unsent, Self::report_retained_files);
+    /// Removes the directory or returns it to the pool, after moving the files to retain into the host cache. Fails if
+    /// the only results of a completed attempt are lost.
+    pub(super) fn release(self, unsent: UnsentFiles) -> io::Result<()> {
+        self.release_with(unsent, Self::report_retained_files)
     }
 
-    fn release_with(mut self, should_retain_unsent: bool, on_retained: impl FnOnce(&Self, RetainedFiles)) {
+    fn release_with(mut self, unsent: UnsentFiles, on_retained: impl FnOnce(&Self, RetainedFiles)) -> io::Result<()> {
         let host = Arc::clone(&self.host);
         let task_dir_path = self.workspace.path.clone();
         // The parent directory belongs to this task alone, and is reused for another task if it is left empty.
@@ -205,13 +217,10 @@ impl TaskDirectory {
             && fs::remove_dir(&task_dir_path).is_ok()
             && host.scratch.recycle_parent(private_parent)
         {
-            return;
+            return Ok(());
         }
         let _shutdown_guard = host.shutdown_lock.read().unwrap_or_else(PoisonError::into_inner);
-        let (changes, retained_files) = self.save_files(DirectoryUser::Exited, should_retain_unsent);
-        if let Some(retained_files) = retained_files {
-            on_retained(&self, retained_files);
-        }
+        let (changes, result) = self.save_files(DirectoryUser::Exited, unsent, on_retained);
         // Rename the directory, so that the cleanup after an agent crash does not mistake its contents for an
         // unfinished task's files.
         let is_renamed =
@@ -228,15 +237,17 @@ impl TaskDirectory {
         } else {
             cache::force_remove(self.path());
         }
+        result
     }
 
-    /// Moves the files that the attempt wrote out of the directory. Returns the changes that remain to be
-    /// reverted, and a summary of the files that are retained.
+    /// Moves the files that the attempt wrote out of the directory, and passes a summary of the retained ones to
+    /// `on_retained`. Returns the changes that remain to be reverted, and whether all permanent files are retained.
     fn save_files(
         &mut self,
         user: DirectoryUser,
-        should_retain_unsent: bool,
-    ) -> (WorkspaceChanges, Option<RetainedFiles>) {
+        unsent: UnsentFiles,
+        on_retained: impl FnOnce(&Self, RetainedFiles),
+    ) -> (WorkspaceChanges, io::Result<()>) {
         let mut changes = self.changes.take().unwrap_or_else(|| self.workspace.scan());
         let sent_paths = std::mem::take(&mut self.sent_paths);
         let open_paths = (user == DirectoryUser::Running).then_some(&self.open_paths);
@@ -249,21 +260,33 @@ impl TaskDirectory {
             let sent_dir = self.host.scratch.register_sent_dir(&self.scratch_dir, self.attempt_key);
             let _ = move_files(self.path(), &sent_dir, files, &self.host.scratch.evictor);
         }
+        let mut result = Ok(());
         for (author, files) in worker_files.released {
-            self.retain(author, self.path(), files);
+            result = result.and(self.retain(author, self.path(), files, self.completed_retention).map(drop));
+        }
+        let retention = match unsent {
+            UnsentFiles::Discard => None,
+            UnsentFiles::OfFailedAttempt => Some(Retention::Limited),
+            UnsentFiles::OfCompletedAttempt => Some(self.completed_retention),
+        };
+        let mut summaries = Vec::new();
+        if let Some(retention) = retention {
+            let own_files = self.retain(self.attempt_key, self.path(), unsent_changes, retention);
+            for summary in [self.retain_parent_dir_files(user, retention), own_files] {
+                result = result.and(summary.map(|summary| summaries.extend(summary)));
+            }
         }
         // A manager accepts a report only until the attempt's outcome, so a worker's files are reported in advance.
-        let mut summaries = vec![summarize(self.attempt_key, &worker_files.authored)];
-        if should_retain_unsent {
-            summaries.insert(0, self.retain(self.attempt_key, self.path(), unsent_changes));
-            summaries.insert(0, self.retain_parent_dir_files(user));
-        }
+        summaries.extend(summarize(self.attempt_key, &worker_files.authored));
         let merge = |left: RetainedFiles, right: RetainedFiles| RetainedFiles {
             file_count: left.file_count + right.file_count,
             total_bytes: left.total_bytes + right.total_bytes,
             ..left
         };
-        (changes, summaries.into_iter().flatten().reduce(merge))
+        if let Some(retained_files) = summaries.into_iter().reduce(merge) {
+            on_retained(self, retained_files);
+        }
+        (changes, result)
     }
 
     fn report_retained_files(&self, retained_files: RetainedFiles) {
@@ -271,25 +294,29 @@ impl TaskDirectory {
     }
 
     /// Moves files from `source_dir` to the host cache. Returns a summary of them, or `None` if there are none.
-    fn retain(&self, attempt_key: AttemptKey, source_dir: &Path, changes: Vec<FileChange>) -> Option<RetainedFiles> {
-        let result = self.host.retained_store.retain(attempt_key, source_dir, changes, |message| self.warn(message));
-        result.unwrap_or_else(|error| {
-            self.warn(format!("cannot keep files that were not downloaded, so they are deleted: {error}"));
-            None
-        })
+    fn retain(
+        &self,
+        attempt_key: AttemptKey,
+        source_dir: &Path,
+        changes: Vec<FileChange>,
+        retention: Retention,
+    ) -> io::Result<Option<RetainedFiles>> {
+        self.host.retained_store.retain(attempt_key, source_dir, changes, retention, |message| self.warn(message))
     }
 
     /// Like [`Self::retain`], for the files that the task wrote to `..`.
-    fn retain_parent_dir_files(&self, user: DirectoryUser) -> Option<RetainedFiles> {
+    fn retain_parent_dir_files(&self, user: DirectoryUser, retention: Retention) -> io::Result<Option<RetainedFiles>> {
         let mut entries = scratch::outside_files(self.path());
         if user == DirectoryUser::Running {
             entries.retain(|entry| !self.stays_in_parent_dir(entry));
         }
-        let outside_dir = scratch::collect_outside_files(&self.scratch_dir, entries, self.attempt_key)?;
+        let Some(outside_dir) = scratch::collect_outside_files(&self.scratch_dir, entries, self.attempt_key) else {
+            return Ok(None);
+        };
         let changes = changes_since(&scratch::start_marker_path(&self.scratch_dir, &outside_dir), &outside_dir);
-        let retained_files = self.retain(self.attempt_key, &outside_dir, changes);
+        let retained_files = self.retain(self.attempt_key, &outside_dir, changes, retention);
         cache::force_remove(&outside_dir);
-        if retained_files.is_some() {
+        if matches!(retained_files, Ok(Some(_))) {
             self.warn(
                 "files in ../ are neither downloaded nor passed on; a host keeps them in outside/, a pod does not"
                     .to_owned(),
@@ -301,6 +328,13 @@ impl TaskDirectory {
     fn warn(&self, message: String) {
         self.host.warn(&self.reporter, message);
     }
+}
+
+/// By declaring outputs, the user has said that the task's other files are not its results.
+fn completed_retention(attempt: &CommandAttempt) -> Retention {
+    let outputs = &attempt.command.outputs;
+    let syncs_all_changes = attempt.job.spec.project.is_some() && *outputs == [OutputPattern::everything()];
+    if outputs.is_empty() || syncs_all_changes { Retention::Permanent } else { Retention::Limited }
 }
 
 /// Returns false if the inputs consist only of empty directories. In that case, every file in the task directory was

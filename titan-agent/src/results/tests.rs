@@ -12,15 +12,15 @@ use titan_proto::message::ResultSummary;
 use super::*;
 use crate::core::UnacknowledgedAttempt;
 
-/// A location with room for `free_bytes` of data.
+/// A location in which no file can be created while `is_full` is set.
 struct LimitedLocation {
     cache_dir: TempDir,
-    free_bytes: Cell<u64>,
+    is_full: Cell<bool>,
 }
 
 impl LimitedLocation {
-    fn new(free_bytes: u64) -> Self {
-        Self { cache_dir: TempDir::new().unwrap(), free_bytes: Cell::new(free_bytes) }
+    fn new() -> Self {
+        Self { cache_dir: TempDir::new().unwrap(), is_full: Cell::new(false) }
     }
 
     fn results_dir(&self) -> PathBuf {
@@ -35,12 +35,10 @@ impl LimitedLocation {
 
 impl ResultLocation for LimitedLocation {
     fn create_dir(&self) -> io::Result<PathBuf> {
+        if self.is_full.get() {
+            return Err(io::ErrorKind::StorageFull.into());
+        }
         fs::create_dir_all(self.results_dir()).map(|()| self.results_dir())
-    }
-
-    fn reserve(&self, bytes: u64) -> io::Result<()> {
-        self.free_bytes.set(self.free_bytes.get().checked_sub(bytes).ok_or(io::ErrorKind::StorageFull)?);
-        Ok(())
     }
 
     fn retain_outputs(&self, _: TaskId, _: AttemptId, _: &[Vec<u8>]) -> io::Result<Vec<PathBuf>> {
@@ -86,7 +84,7 @@ fn read_outputs(path: &Path) -> io::Result<Vec<Vec<u8>>> {
 
 #[test]
 fn interleaved_results_are_read_back() {
-    let location = LimitedLocation::new(u64::MAX);
+    let location = LimitedLocation::new();
     let large_output: Vec<u8> = (0..3_000_000).map(|index| (index % 251) as u8).collect();
     let mut writer = ResultFileWriter::new(&location, "agent");
     writer.start_output(attempt(1), 5);
@@ -105,12 +103,14 @@ fn interleaved_results_are_read_back() {
 }
 
 #[test]
-fn result_past_the_limit_is_stored_as_stopped_with_a_warning() {
-    let location = LimitedLocation::new(10);
+fn result_that_does_not_fit_is_stored_as_stopped_with_a_warning() {
+    let location = LimitedLocation::new();
     let mut writer = ResultFileWriter::new(&location, "agent");
-    writer.write_output(attempt(1), b"more than ten bytes");
+    location.is_full.set(true);
+    writer.write_output(attempt(1), b"does not fit");
+    location.is_full.set(false);
     writer.write_output(attempt(2), b"fits");
-    writer.write_outcome(completed(1, b"more than ten bytes"));
+    writer.write_outcome(completed(1, b"does not fit"));
     writer.write_outcome(completed(2, b"fits"));
     assert_eq!(writer.finish().unwrap_err().kind(), io::ErrorKind::StorageFull);
 
@@ -124,7 +124,7 @@ fn result_past_the_limit_is_stored_as_stopped_with_a_warning() {
 
 #[test]
 fn unwanted_results_leave_no_file() {
-    let location = LimitedLocation::new(u64::MAX);
+    let location = LimitedLocation::new();
     let mut writer = ResultFileWriter::new(&location, "agent");
     writer.write_output(attempt(1), b"output of a cancelled task");
     writer.write_outcome(UnacknowledgedAttempt { is_wanted: false, ..completed(1, b"") });
@@ -132,11 +132,11 @@ fn unwanted_results_leave_no_file() {
     assert_eq!(fs::read_dir(location.cache_dir.path()).unwrap().count(), 0);
 }
 
-/// Stores a result with an output file, of which the manager has `received_bytes`. There is no room for the file's
-/// content. Returns the location, the path of the output file and the result.
+/// Stores a result with an output file, of which the manager has `received_bytes`. The file's content is not
+/// copied. Returns the location, the path of the output file and the result.
 fn store_with_output_file(received_bytes: usize) -> (LimitedLocation, PathBuf, Vec<u8>) {
     const CONTENT: &[u8] = b"the content of an output file";
-    let location = LimitedLocation::new(b"beforeafter".len() as u64);
+    let location = LimitedLocation::new();
     let output_path = location.cache_dir.path().join("batch/0.1_1-1/out");
     fs::create_dir_all(output_path.parent().unwrap()).unwrap();
     fs::write(&output_path, CONTENT).unwrap();
@@ -155,6 +155,7 @@ fn store_with_output_file(received_bytes: usize) -> (LimitedLocation, PathBuf, V
     }
     writer.write_outcome(completed(1, &result));
     writer.finish().unwrap();
+    assert!(!fs::read(location.only_file()).unwrap().windows(10).any(|window| window == &CONTENT[10..20]));
     (location, output_path, result)
 }
 

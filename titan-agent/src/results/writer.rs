@@ -23,12 +23,6 @@ pub trait ResultLocation {
     /// The directory cannot be created.
     fn create_dir(&self) -> io::Result<PathBuf>;
 
-    /// Reserves disk space.
-    ///
-    /// # Errors
-    /// The space would exceed a limit.
-    fn reserve(&self, bytes: u64) -> io::Result<()>;
-
     /// Tries to free space on the disk of `path`, which is full. Returns true on success.
     fn free_space(&self, _path: &Path) -> bool {
         false
@@ -247,8 +241,6 @@ impl<'a> ResultFileWriter<'a> {
 
     fn write_record(&mut self, header: &RecordHeader, data: &[u8]) -> io::Result<()> {
         let header = codec::encode(header).map_err(io::Error::other)?;
-        // Outcomes are small, and show the manager that an attempt has not crashed, so only data is limited.
-        self.location.reserve(data.len() as u64)?;
         let prefix = [header.len() as u32, crc32fast::hash(&header), crc32fast::hash(data)].map(u32::to_le_bytes);
         self.append(&[prefix.as_flattened(), &header[..], data].concat())
     }
@@ -282,7 +274,7 @@ impl<'a> ResultFileWriter<'a> {
 
 /// Removes a results file, its directory and the batch's directory, unless they hold anything else.
 pub(super) fn remove_with_empty_parents(path: &Path) {
-    // What cannot be removed now expires with the batch's other kept files.
+    // What cannot be removed now goes with the batch's other kept files.
     let _ = fs::remove_file(path);
     let _ = path.ancestors().skip(1).take(2).try_for_each(fs::remove_dir);
 }

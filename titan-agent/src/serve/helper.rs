@@ -39,7 +39,12 @@ pub(super) fn serve() -> io::Result<()> {
     let mut conda_blobs = PinnedCache::default();
     let mut in_use_marker = None;
     while let Some(request) = read_request(&mut input)? {
-        if !matches!(request, HelperRequest::ListRetained { .. } | HelperRequest::DownloadRetained { .. }) {
+        if !matches!(
+            request,
+            HelperRequest::ListRetained { .. }
+                | HelperRequest::DownloadRetained { .. }
+                | HelperRequest::ReleaseRetained { .. }
+        ) {
             in_use_marker.get_or_insert_with(InUseMarker::for_installation);
         }
         let mut send = |reply: HelperReply| write_reply(&mut output, &reply);
@@ -49,6 +54,7 @@ pub(super) fn serve() -> io::Result<()> {
                 // Removing the directory retains those files, so that they are listed too.
                 ScratchDirs::remove_abandoned();
                 let attempts: Vec<_> = retained::list_attempts(retention_key)
+                    .into_iter()
                     .map(|attempt_key| (attempt_key.task, attempt_key.attempt))
                     .collect();
                 attempts
@@ -63,6 +69,12 @@ pub(super) fn serve() -> io::Result<()> {
                     .try_for_each(|directory| archive::pack_all(&directory, &mut send_data))
                     .map(|()| HelperReply::Done)
             }
+            HelperRequest::ReleaseRetained { retention_key, attempts } => attempts
+                .into_iter()
+                .try_for_each(|(task, attempt)| {
+                    retained::release(retention_key, AttemptKey { task, attempt }, &evictor)
+                })
+                .map(|()| HelperReply::Done),
             HelperRequest::FindPythons { setup, conda } => venv.find_pythons(setup, conda).map(HelperReply::Pythons),
             HelperRequest::OpenVenv { id, python, links } => match venv.open(id, &python, links.clone()) {
                 Err(_) if evictor.keep_headroom(0) => venv.open(id, &python, links),

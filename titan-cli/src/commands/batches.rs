@@ -6,8 +6,10 @@ use std::time::Duration;
 use clap::Args;
 use serde_json::json;
 use titan_config::text::{printable, truncate_chars};
-use titan_config::units::human_duration;
+use titan_config::units::{human_duration, human_size};
 use titan_store::json::format_timestamp;
+use titan_store::owner::BatchOwner;
+use titan_store::removal;
 use titan_store::view::BatchOverview;
 use titan_store::{BatchStore, StoredBatch};
 use titan_system::now_ms;
@@ -33,6 +35,8 @@ pub(crate) struct BatchesArgs {
 
 /// Maximum width of the COMMAND column.
 const MAX_COMMAND_CHARS: usize = 60;
+/// Index of the WAITING column, which is shown only if a batch has such data.
+const WAITING_COLUMN: usize = 5;
 
 pub(super) fn run(args: &BatchesArgs) -> Result<u8, CliError> {
     let store = BatchStore::locate_existing(args.storage.batch_dir.as_deref())?;
@@ -69,6 +73,7 @@ fn batch_json(batch: &StoredBatch, overview: Option<&BatchOverview>) -> serde_js
             "total": overview.total, "growing": overview.is_growing, "final_total": overview.final_total,
             "completed": overview.completed, "failed": overview.failed,
         })),
+        "waiting_bytes": waiting_bytes(batch),
         "directory": batch.path.display().to_string(),
         "working_directory": working_dir(batch).map(|dir| dir.display().to_string()),
     })
@@ -96,7 +101,19 @@ fn format_table(batches: &[(StoredBatch, Option<BatchOverview>)]) -> String {
         let dir = working_dir(batch).map_or("?".to_owned(), |dir| format_directory(&dir));
         rows.push(format_row(batch.id.to_string(), name, state, &format_done_cell(overview), &age, dir, command));
     }
+    let sizes: Vec<u64> = batches.iter().map(|(batch, _)| waiting_bytes(batch).unwrap_or(0)).collect();
+    if sizes.iter().any(|size| *size > 0) {
+        let cells = sizes.into_iter().map(|size| if size > 0 { human_size(size) } else { "-".to_owned() });
+        for (row, cell) in rows.iter_mut().zip(std::iter::once("WAITING".to_owned()).chain(cells)) {
+            row.insert(WAITING_COLUMN, cell);
+        }
+    }
     align_columns(&rows)
+}
+
+/// Returns the size of the results that only the user removes, or `None` while the batch is running or on its hosts.
+fn waiting_bytes(batch: &StoredBatch) -> Option<u64> {
+    matches!(BatchOwner::detect(&batch.path), BatchOwner::Unowned).then(|| removal::waiting_bytes(&batch.path))
 }
 
 /// Abbreviates the home directory as `~`.

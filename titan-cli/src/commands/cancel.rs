@@ -43,7 +43,7 @@ pub(super) fn run(CancelArgs { target, tasks, recovery }: &CancelArgs) -> Result
     let run_batch = |mut open_batch: OpenBatch| {
         if target.json {
             // With `--json`, stdout must contain only JSON.
-            open_batch.batch.output.mode.mute();
+            open_batch.batch.output.mode.store_instead();
         }
         crate::batch::run(open_batch).map(drop)
     };

@@ -46,7 +46,8 @@ Examples:
 
 The directories are created in the current directory. An existing one only gets a subdirectory
 for each attempt that it lacks.
-Hosts keep files for 14 days, up to 10 GiB each.
+Hosts keep the files of completed tasks without outputs until you fetch or clean them. They keep
+other files for 14 days, up to 10 GiB each.
 
 Exit codes: 0 if everything was downloaded, 1 if a host or a file is unavailable.";
 

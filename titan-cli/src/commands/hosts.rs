@@ -270,6 +270,9 @@ fn format_table(results: &[HostResult<HostProbe>]) -> String {
         text.push('\n');
         text += &format_property("System", &probes, describe_system);
         text += &format_property("GPUs", &probes, |probe| describe_gpus(&probe.gpus()));
+        text += &format_property("Waiting for 'titan fetch'", &probes, |probe| {
+            kib_fact_as_bytes(&probe.facts, "waiting_kib").map(human_size).unwrap_or_default()
+        });
         if probes.len() < results.len() {
             text.push('\n');
         }
@@ -423,6 +426,7 @@ fn host_json((name, result): &HostResult<HostProbe>) -> Value {
         "load": numeric_fact("load"),
         "gpus": probe.gpus().iter().map(gpu_json).collect::<Vec<_>>(),
         "agent_cached": probe.is_agent_cached(),
+        "waiting_bytes": kib_fact_as_bytes(&probe.facts, "waiting_kib").unwrap_or(0),
     })
 }
 

@@ -163,7 +163,7 @@ fn apply_overrides(batch: &mut Batch, args: &ResumeArgs) -> Result<(), Error> {
     output.json |= overrides.json;
     // With `--json`, stdout must contain only JSON.
     if overrides.json && matches!(batch.kind, BatchKind::File(_)) {
-        output.mode.mute();
+        output.mode.store_instead();
     }
     // Resolve paths against the current directory, because the batch may run in a different one.
     let absolute_path = |path: &Option<PathBuf>| path.as_ref().and_then(|path| std::path::absolute(path).ok());

@@ -6,6 +6,7 @@
 
 use std::collections::BTreeMap;
 use std::time::Duration;
+use titan_proto::command::EPHEMERAL_HOST_ENV;
 
 use super::destination::Destination;
 use super::kubernetes::Pod;
@@ -75,6 +76,9 @@ impl Host {
     pub fn task_env(&self) -> BTreeMap<String, String> {
         let mut env = self.env.clone();
         env.retain(|name, _| name != LOGIN_NODE_ENV_KEY && name != POD_ENV_KEY);
+        if self.env.contains_key(POD_ENV_KEY) {
+            env.insert(EPHEMERAL_HOST_ENV.to_owned(), "1".to_owned());
+        }
         env
     }
 

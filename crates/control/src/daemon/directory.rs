@@ -138,12 +138,12 @@ impl DaemonRootDir {
         fs::read_dir(&self.0).into_iter().flatten().flatten().filter_map(|entry| entry.file_name().into_string().ok())
     }
 
-    /// Removes the directories of stopped daemons that have not been modified for `retention`. Such directories are
-    /// left behind if a host is down when its batch is removed.
+    /// Removes the directories of stopped daemons that have not been modified for `retention_period`, if their batch
+    /// never started. Such a directory is left by an abandoned handover, and holds no results.
     pub(super) fn remove_stale(&self, retention_period: Duration, is_running: impl Fn(&str) -> bool) {
         #[expect(clippy::disallowed_methods, reason = "file modification times use the wall clock")]
         let now = SystemTime::now();
-        for name in self.daemon_names() {
+        for name in self.daemon_names().filter(|name| !self.daemon_dir(name).is_started()) {
             let files = fs::read_dir(self.0.join(&name)).into_iter().flatten().flatten();
             let last_modified = files.filter_map(|file| file.metadata().ok()?.modified().ok()).max();
             if last_modified.is_some_and(|time| now.duration_since(time).is_ok_and(|age| age > retention_period))

@@ -32,13 +32,13 @@ use titan_store::request::{BatchRequest, ControlAction, Refusal, RequestEnvelope
 use titan_store::service_logs;
 use titan_system::{boxed, now_ms};
 use tokio::sync::mpsc;
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
 use super::checkpoints::CheckpointReplicator;
 use super::recovery::{self, RecoveredBatch};
 use super::replicated_log::ReplicatedLog;
 use super::transport::DaemonTransport;
-use super::{Daemon, RETENTION_PERIOD, added_daemons, restart, work_files};
+use super::{Daemon, added_daemons, restart, work_files};
 use crate::protocol::RequestOutcome;
 use crate::transfer;
 
@@ -121,7 +121,7 @@ pub(super) async fn handle_request(daemon: &Daemon, request: BatchRequest) -> io
     Ok(request_sender.call(request).await.map_or(RequestOutcome::NoLeader, RequestOutcome::Responded))
 }
 
-/// Runs the batch to completion, serves its final status for the retention period, and then removes the batch.
+/// Runs the batch to completion, and then serves its final status.
 async fn run_as_leader(
     daemon: &Arc<Daemon>,
     raft: &Raft,
@@ -197,8 +197,8 @@ async fn run_as_leader(
             drop(download_guard);
         }));
     }
-    sleep(RETENTION_PERIOD).await;
-    daemon.remove_all().await.map(drop)
+    // The hosts have the only copy of the results, so only a client removes the batch.
+    std::future::pending().await
 }
 
 /// What the summary of a finished batch is made from.

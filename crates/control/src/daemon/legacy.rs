@@ -15,7 +15,6 @@ use titan_agent::executable_cache::{cached_agents, legacy_daemon_roots};
 use titan_launch::local::AGENT_SUBCOMMAND;
 use titan_proto::codec;
 
-use super::RETENTION_PERIOD;
 use super::directory::DaemonRootDir;
 use super::process::{RETRY_DELAY, START_TIMEOUT, is_running, locate_socket, relay_stdio};
 use crate::legacy_names::{BATCH_ALIAS_PREFIX, REMOVAL_PREFIX};
@@ -31,7 +30,6 @@ type LegacyMembership = (String, u16, Vec<(String, Vec<SocketAddr>, Vec<u8>)>, V
 pub(super) fn run(name: &str) -> io::Result<()> {
     let (name, is_removal) = name.strip_prefix(REMOVAL_PREFIX).map_or((name, false), |name| (name, true));
     let name = name.strip_prefix(BATCH_ALIAS_PREFIX).map_or_else(|| Ok(name.to_owned()), find_daemon_by_batch_id)?;
-    remove_stale_dirs(&name);
     let socket = locate_socket(&name)?;
     let deadline = Instant::now() + START_TIMEOUT;
     // A daemon holds the liveness lock for as long as it exists. If the socket refuses connections while that lock is
@@ -61,14 +59,6 @@ pub(super) fn run(name: &str) -> io::Result<()> {
             Err(Command::new(find_executable(&root.join(&name))?).args([AGENT_SUBCOMMAND, &name]).exec())
         }
         _ => Err(io::Error::other(NO_BATCH_MESSAGE)),
-    }
-}
-
-/// Removes the directories of abandoned legacy daemons, except for the daemon `current_name`.
-pub(super) fn remove_stale_dirs(current_name: &str) {
-    for root in legacy_daemon_roots() {
-        DaemonRootDir::new(&root).remove_stale(RETENTION_PERIOD, |name| name == current_name || is_running(name));
-        let _ = fs::remove_dir(root);
     }
 }
 

@@ -78,8 +78,9 @@ use server::Caller;
 
 /// Time without any connection after which a daemon that has not reached the *started* state exits.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(3);
-/// How long a finished or abandoned batch is retained.
-const RETENTION_PERIOD: Duration = Duration::from_secs(90 * 24 * 3600);
+/// Time without a leader or a connection after which a started daemon exits. Its directory stays, and a client starts
+/// it again. A directory whose daemon never started is removed after as long.
+const ABANDONMENT_TIMEOUT: Duration = Duration::from_secs(90 * 24 * 3600);
 /// Maximum time that the removal of the batch waits for active downloads to finish.
 const DOWNLOAD_GRACE_PERIOD: Duration = Duration::from_secs(600);
 /// Timeout for calls that a peer can answer immediately.
@@ -158,7 +159,7 @@ impl Daemon {
         let should_keep_directory = tokio::select! {
             never = leader::run(&daemon) => match never {},
             () = daemon.wait_for_removal() => false,
-            () = daemon.wait_until_idle() => !daemon.is_started() && daemon.directory.is_staged(),
+            () = daemon.wait_until_idle() => daemon.directory.is_staged(),
         };
         background_tasks.shutdown().await;
         lock(&daemon.raft_tasks).abort_all();
@@ -215,19 +216,12 @@ impl Daemon {
     /// Waits until the daemon has had no contact with a client or a leader for too long.
     async fn wait_until_idle(&self) {
         let mut last_contact_at = Instant::now();
-        let mut last_touched_at = Instant::now();
         loop {
             sleep(IDLE_TIMEOUT / 3).await;
-            if last_touched_at.elapsed() >= RETENTION_PERIOD / 90 {
-                // Rewrite the marker file to refresh its modification time, so that other hosts that share this file
-                // system do not remove the directory as stale.
-                let _ = self.is_started().then(|| self.directory.mark_started());
-                last_touched_at = Instant::now();
-            }
             let has_leader = self.raft().is_ok_and(|raft| raft.status().borrow().leader.is_some());
             if has_leader || self.active_connections.receiver_count() > 0 {
                 last_contact_at = Instant::now();
-            } else if last_contact_at.elapsed() >= if self.is_started() { RETENTION_PERIOD } else { IDLE_TIMEOUT } {
+            } else if last_contact_at.elapsed() >= if self.is_started() { ABANDONMENT_TIMEOUT } else { IDLE_TIMEOUT } {
                 return;
             }
         }

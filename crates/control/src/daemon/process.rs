@@ -28,7 +28,7 @@ use tokio::sync::mpsc;
 
 use super::directory::DaemonRootDir;
 use super::network::TlsNetwork;
-use super::{Daemon, RETENTION_PERIOD, legacy};
+use super::{ABANDONMENT_TIMEOUT, Daemon, legacy};
 use crate::connection::{BATCH_ALIAS_PREFIX, DAEMON_NAME_PREFIX};
 use crate::{diagnostics, legacy_names};
 
@@ -154,8 +154,7 @@ fn serve(name: &str, socket: &AgentSocket) -> io::Result<()> {
     // Agents outlive this process, so they must not inherit the descriptor of the liveness lock.
     close_others_on_exec();
     let root = DaemonRootDir::find_or_create()?;
-    root.remove_stale(RETENTION_PERIOD, |other_name| other_name == name || is_running(other_name));
-    legacy::remove_stale_dirs(name);
+    root.remove_stale(ABANDONMENT_TIMEOUT, |other_name| other_name == name || is_running(other_name));
     let directory = root.daemon_dir(name);
     diagnostics::log_to_directory(directory.path());
     // Abort on panic, because unwinding would drop the manager, which makes the agents stop their tasks. After an

@@ -54,6 +54,7 @@ impl PreparedBatch<'_> {
             jobs_with_successors,
             outputs_become_shared_inputs,
             is_detached_download,
+            edited_outputs: self.batch.edited_outputs().iter().map(|edit| (edit.path.clone(), edit.blob)).collect(),
         }
     }
 
@@ -154,6 +155,8 @@ impl PreparedBatch<'_> {
 
     fn sink_context(&self, committer: &Arc<Committer>) -> SinkContext<'_> {
         SinkContext {
+            batch: self.batch,
+            has_pods: !titan_store::known_hosts::pod_names(self.directory.path(), self.batch).is_empty(),
             host_names: &self.host_names,
             naming: &self.naming,
             directory: self.directory,

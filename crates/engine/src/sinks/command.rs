@@ -17,6 +17,7 @@ use titan_project::commit::{CommitOutcome, Committer};
 use titan_project::files::named::NamedFileWatch;
 use titan_project::reuse::ReuseCache;
 use titan_proto::id::{AttemptId, JobId, TaskId};
+use titan_spec::batch::Batch;
 use titan_spec::paths::{path_from_bytes, path_to_bytes};
 use titan_store::dir::{BatchDir, UNDELIVERED_DIR};
 use titan_store::journal::BatchJournal;
@@ -40,6 +41,9 @@ pub(crate) struct SinkContext<'a> {
     pub(crate) recovered: &'a RecoveredState,
     /// True if tasks are reported in task order instead of completion order.
     pub(crate) keeps_order: bool,
+    pub(crate) batch: &'a Batch,
+    /// Whether any run of the batch has used Kubernetes.
+    pub(crate) has_pods: bool,
     /// Results of earlier batches that need not be computed again.
     pub(crate) reuse: ReuseCache,
     pub(crate) named_files: Option<Arc<NamedFileWatch>>,
@@ -60,6 +64,10 @@ pub(crate) struct CommandSink {
     /// The committed files of each task that has not been reported yet.
     committed_paths: BTreeMap<u32, Vec<PathBuf>>,
     skips_files: bool,
+    /// Whether a result may have files although the job declares no outputs, because they come from a pod.
+    receives_undeclared_files: bool,
+    /// Whether the spool has the only copy of the tasks' stdout and stderr.
+    is_output_unprinted: bool,
     keeps_order: bool,
     /// Finished tasks that are waiting to be reported. Their values stay in `tasks` until then.
     unreported: BTreeMap<u32, UnreportedTask>,
@@ -103,13 +111,14 @@ impl CommandSink {
         let previously_reported = context.recovered.reported_indexes(job);
         let spool = context.directory.spool();
         spool.enable_output_retention();
+        let is_output_unprinted = context.batch.output.mode.is_stored_instead();
         // An earlier titan process reported these tasks, but exited before it could remove their results.
         let leftover_results =
             if previously_reported.is_empty() { Vec::new() } else { spool.tasks_with_large_results() };
         for task in
             leftover_results.into_iter().filter(|task| task.job == job && previously_reported.contains(&task.index))
         {
-            spool.remove_and_retain(task, None, OutputClass::Completed);
+            spool.remove_and_retain(task, None, output_class(TaskLifecycle::Completed, is_output_unprinted));
         }
         Self {
             naming: Arc::clone(context.naming),
@@ -121,6 +130,8 @@ impl CommandSink {
             committer: Arc::clone(&context.committer),
             committed_paths: committed_files.map(|(task, files)| (task.index, file_paths(files))).collect(),
             skips_files: context.skipped_jobs.contains(&job),
+            receives_undeclared_files: context.has_pods && !context.batch.jobs[job_index].has_output_files(),
+            is_output_unprinted,
             keeps_order: context.keeps_order,
             unreported: BTreeMap::new(),
             interrupted: BTreeMap::new(),
@@ -198,7 +209,7 @@ impl CommandSink {
             // with the journal's write error.
             self.journal.sync()?;
         }
-        let class = if state == TaskLifecycle::Completed { OutputClass::Completed } else { OutputClass::Unsuccessful };
+        let class = output_class(state, self.is_output_unprinted);
         // A task that the plan has reused has nothing in the spool.
         if record.outcome.has_result || record.outcome.attempt_count > 0 {
             self.pending_removals.push_back(PendingRemoval { journal_position, task, attempt, class });
@@ -272,6 +283,14 @@ impl CommandSink {
     }
 }
 
+fn output_class(state: TaskLifecycle, is_unprinted: bool) -> OutputClass {
+    match state {
+        _ if is_unprinted => OutputClass::Unprinted,
+        TaskLifecycle::Completed => OutputClass::Completed,
+        _ => OutputClass::Unsuccessful,
+    }
+}
+
 impl JobSink for CommandSink {
     fn commit(&mut self, task: TaskId) -> io::Result<Option<String>> {
         if self.skips_files {
@@ -298,6 +317,9 @@ impl JobSink for CommandSink {
         let index = outcome.task.index;
         if outcome.state == TaskLifecycle::Completed {
             self.check_named_files(outcome.task);
+            if self.receives_undeclared_files && self.spool.has_output_files(outcome.task)? {
+                self.save_undelivered(outcome.task)?;
+            }
         }
         let chunk = self.tasks.finish_chunk(index);
         if let (Some(chunk), Some(saved_pipe)) = (chunk, &self.saved_pipe)
@@ -403,6 +425,8 @@ mod tests {
             directory: &directory,
             recovered: &RecoveredState::default(),
             keeps_order: true,
+            batch: &Batch::default(),
+            has_pods: false,
             reuse: ReuseCache::default(),
             named_files: None,
             skipped_jobs: &BTreeSet::new(),

@@ -46,6 +46,8 @@ pub struct FileSummary {
     report: OutputReport,
     /// The backup directory that holds the previous versions of replaced files, and the paths of those files.
     replaced_files: (PathBuf, Vec<Vec<u8>>),
+    /// The replaced files that were outputs which the user had edited. They are in the backup directory too.
+    replaced_edits: Vec<Vec<u8>>,
     /// The stale journals of databases that tasks replaced. They were moved to the backup directory.
     database_journals: Vec<Vec<u8>>,
     /// The warning about jobs that ran before a dependency was retried.
@@ -119,7 +121,11 @@ impl FileSummary {
         // A backup whose original path still exists belongs to a replaced file. Any other is a removed database
         // journal. The original path is relative to the project, or to `/` for a file outside the project.
         let exists_locally = |path: &Vec<u8>| [&batch.root, Path::new("/")].iter().any(|root| stat(root, path).is_ok());
-        let (replaced_paths, database_journals) = backup_files.partition(exists_locally);
+        let (replaced_paths, database_journals): (Vec<_>, _) = backup_files.partition(exists_locally);
+        let edited_paths: BTreeSet<&[u8]> =
+            batch.edited_outputs().iter().map(|edit| edit.path.trim_prefix(b"/")).collect();
+        let (replaced_edits, replaced_paths) =
+            replaced_paths.into_iter().partition(|path| edited_paths.contains(&path[..]));
         Self {
             retained,
             lost_with_pods,
@@ -131,6 +137,7 @@ impl FileSummary {
             old_file_warnings: old_files::warnings(&report.old_files, batch),
             report,
             replaced_files: (backup_dir, replaced_paths),
+            replaced_edits,
             database_journals,
             outdated_warning: outdated_warning(directory, batch, history),
             repetition_warning: repetition_warning(batch, history),
@@ -201,6 +208,7 @@ impl FileSummary {
         let backup_note = format!("\n  the previous versions are in {}", printable(&backup_dir.to_string_lossy()));
         let warnings = [
             ("tasks replaced local files that were not sent to them", replaced_paths, &backup_note[..]),
+            ("tasks replaced outputs that you had edited", &self.replaced_edits, &backup_note[..]),
             (
                 "removed the old journals of databases that tasks have replaced",
                 &self.database_journals,

@@ -283,6 +283,11 @@ pub fn task_files(job: &Job, values: &[Vec<u8>], number: u64, runs_in_scratch: b
     for output in &job.outputs {
         files.outputs.extend(output.outputs(values, number, &job.project_dir)?);
     }
+    for input in job.appended_inputs(values, number, &files.outputs) {
+        if files.inputs.iter().all(|declared| declared.task_path() != input.task_path()) {
+            files.inputs.push(input);
+        }
+    }
     if files.is_synced && files.outputs.is_empty() {
         files.outputs.push(DeclaredOutput::all_files());
     }

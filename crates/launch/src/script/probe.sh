@@ -20,6 +20,22 @@ fi
 _titan_gpus=$(eval "$_titan_gpu_code" | tr '\n' "$_titan_line_separator")
 [ -z "$_titan_gpus" ] || say fact gpus "$_titan_gpus"
 
+# measure_waiting_files DIR...
+# Reports the size of the kept files that only the user removes, if there are any.
+measure_waiting_files() {
+    _titan_kib=$(
+        for _titan_dir in "$@"; do
+            find "$_titan_dir/kept" -mindepth 2 -maxdepth 2 ! -name expiring -exec du -sk {} + 2>/dev/null
+        done | (
+            total=0
+            while read -r kib _; do total=$((total + kib)); done
+            echo "$total"
+        )
+    )
+    [ "$_titan_kib" = 0 ] || say fact waiting_kib "$_titan_kib"
+}
+with_cache_dirs measure_waiting_files
+
 _titan_dir=
 select_agent && with_cache_dirs find_cached_agent
 say fact cached "${_titan_dir:-no}"

@@ -18,7 +18,9 @@ use titan_fs::sync::{sync_files, sync_parent_dirs};
 use titan_manager::journal::CommittedContent;
 use titan_platform::sync::lock;
 use titan_proto::files::BlobId;
+use titan_spec::paths::path_to_bytes;
 use titan_store::dir::REPLACED_DIR;
+use titan_store::hash::hash_file;
 use titan_store::versions::{MIN_COUNTED_FILE_BYTES, VersionStore, link_or_copy};
 
 use super::ProjectContext;
@@ -64,7 +66,11 @@ impl OutputBackups {
         project: &ProjectContext,
         ReplacedFile { local_path, resolved_path, version, may_hold_user_data }: &ReplacedFile,
     ) -> io::Result<()> {
-        if *may_hold_user_data && !project.is_on_host() {
+        let is_edited_output = || {
+            let is_current = |blob: &BlobId| hash_file(resolved_path).is_ok_and(|current| current == *blob);
+            project.edited_outputs.get(path_to_bytes(local_path)).is_some_and(is_current)
+        };
+        if !project.is_on_host() && (*may_hold_user_data || is_edited_output()) {
             // Mirror the path below `replaced/`: `/data/a.txt` becomes `replaced/data/a.txt`. A path such as `../a.txt`
             // cannot be mirrored, so its absolute form is used.
             let path_to_mirror = if local_path.starts_with("..") {

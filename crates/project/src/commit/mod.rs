@@ -39,6 +39,7 @@ use titan_manager::journal::entry::MAX_ENTRY_FILES;
 use titan_manager::journal::{
     CommittedContent, CommittedFile, JobDisplayInfo, JournalEntry, OutputCaveat, OutputNote, OutputNoteKind,
 };
+use titan_proto::files::BlobId;
 use titan_proto::id::{JobId, TaskId};
 use titan_spec::paths::{path_from_bytes, path_to_bytes};
 use titan_store::dir::BatchDir;
@@ -89,6 +90,8 @@ pub struct ProjectContext {
     /// Whether the outputs are being downloaded from a detached batch. Successors have then already received their
     /// files on the hosts.
     pub is_detached_download: bool,
+    /// The hashes of the outputs that the user had edited before the batch started, by local path.
+    pub edited_outputs: BTreeMap<Vec<u8>, BlobId>,
 }
 
 impl ProjectContext {

@@ -3,11 +3,13 @@
 //! The record is derived from journals, so a crash loses nothing: the next run adds what is missing. Every fact has a
 //! time, and the newer one wins. A batch can therefore be added twice, or after a newer one.
 //!
+//! - [`edits`]: finds the outputs that the user has edited.
 //! - [`merge`]: adds a batch to a record.
 //! - [`store`]: finds, reads and writes the files of records.
 //!
 //! The encoding is the record's format. A change needs a new number in [`store`].
 
+mod edits;
 mod merge;
 pub mod store;
 #[cfg(test)]

@@ -26,7 +26,7 @@ use super::lists::ValueLists;
 use super::path_template::PathTemplate;
 use super::service::ServiceSettings;
 use super::translate::TranslatedPaths;
-use crate::paths::{DeclaredInput, DeclaredOutput, PathError, parse_task_path, printable_path};
+use crate::paths::{DeclaredInput, PathError, parse_task_path, printable_path};
 use crate::project_dir::ProjectDir;
 
 /// One job of a batch. Jobs are normally created with a [`JobBuilder`](super::JobBuilder), which validates them.
@@ -430,18 +430,6 @@ impl Job {
             Some(path) if path != b"/dev/null" => DeclaredInput::from_any_path(&path).map(Some),
             _ => Ok(None),
         }
-    }
-
-    /// Returns the outputs of all rows of [`JobValues::preview`]. An invalid path is left out, because it fails its task.
-    pub fn previewed_outputs(&self) -> impl Iterator<Item = DeclaredOutput> {
-        let array = self.values.preview().filter(|_| !self.outputs.is_empty());
-        array.into_iter().flat_map(move |array| {
-            (0..array.count() as u32).flat_map(move |index| {
-                let (values, number) = (array.values(index), u64::from(array.position(index)) + 1);
-                let expand = move |output: &PathTemplate| output.outputs(&values, number, &self.project_dir);
-                self.outputs.iter().flat_map(expand).flatten()
-            })
-        })
     }
 
     /// Returns `true` if the job declares any inputs, outputs or checkpoint.

@@ -5,6 +5,7 @@
 //!
 //! # Layout
 //! - [`job`]: a job's command, files and resource request. [`input`]: the files that its tasks read.
+//! - `declared_files`: the files of all rows, and the outputs that a script appends to.
 //! - `earlier_outputs`: the old files that a job must not get.
 //! - [`path_template`]: the path of an input or an output. [`row_paths`]: confines those that other jobs provide.
 //! - [`translate`]: makes a command name the task's copies of files with absolute paths.
@@ -25,6 +26,7 @@
 pub(crate) mod array;
 pub mod builder;
 pub mod command_line;
+mod declared_files;
 pub mod deferred;
 mod earlier_outputs;
 mod embedded;
@@ -101,6 +103,13 @@ pub struct Batch {
     /// How the CLI prints and saves task output.
     #[serde(rename = "printing")]
     pub output: OutputSettings,
+}
+
+impl Batch {
+    /// See [`BatchFileInfo::edited_outputs`].
+    pub fn edited_outputs(&self) -> &[EditedOutput] {
+        if let BatchKind::File(file) = &self.kind { &file.edited_outputs } else { &[] }
+    }
 }
 
 /// The form in which a batch was submitted, which determines how its tasks are labeled in messages.

@@ -67,6 +67,8 @@ pub enum OutputDestination {
     Console,
     /// Each task's stdout is saved to a file in this directory, and the file's path is printed instead.
     Files(PathBuf),
+    /// Only the batch directory, in full, because Titan's stdout is reserved for `--json`.
+    Store,
     Discard,
 }
 
@@ -125,7 +127,8 @@ impl TaskOutputMode {
     pub fn is_muted(&self) -> bool {
         matches!(
             self,
-            Self::Grouped { destination: OutputDestination::Discard, .. } | Self::Json { is_muted: true, .. }
+            Self::Grouped { destination: OutputDestination::Store | OutputDestination::Discard, .. }
+                | Self::Json { is_muted: true, .. }
         )
     }
 
@@ -140,20 +143,15 @@ impl TaskOutputMode {
         if let Self::Grouped { destination: OutputDestination::Files(dir), .. } = self { Some(dir) } else { None }
     }
 
-    /// Stops printing the stdout and stderr of tasks.
-    pub fn mute(&mut self) {
-        match self {
-            Self::Grouped { destination, .. } => *destination = OutputDestination::Discard,
-            Self::Json { is_muted, .. } => *is_muted = true,
-            Self::LiveJson => *self = Self::Json { order: OutputOrder::Completion, is_muted: true },
-            Self::Lines { tag } => {
-                *self = Self::Grouped {
-                    order: OutputOrder::Completion,
-                    tag: tag.clone(),
-                    destination: OutputDestination::Discard,
-                };
-            }
-        }
+    /// Returns `true` after [`Self::store_instead`].
+    pub fn is_stored_instead(&self) -> bool {
+        matches!(self, Self::Grouped { destination: OutputDestination::Store, .. })
+    }
+
+    /// Stops printing the stdout and stderr of tasks, and stores them in full instead.
+    pub fn store_instead(&mut self) {
+        let order = if self.keeps_order() { OutputOrder::Input } else { OutputOrder::Completion };
+        *self = Self::Grouped { order, tag: self.tag().clone(), destination: OutputDestination::Store };
     }
 }
 
@@ -222,7 +220,10 @@ impl From<StoredOutputSettings> for OutputSettings {
         let mode = match stored.stdout_directory {
             _ if stored.json_tasks && stored.is_live => TaskOutputMode::LiveJson,
             _ if stored.json_tasks => TaskOutputMode::Json { order, is_muted: stored.is_mute },
-            _ if stored.is_mute => TaskOutputMode::Grouped { order, tag, destination: OutputDestination::Discard },
+            _ if stored.is_mute => {
+                let destination = if stored.json { OutputDestination::Store } else { OutputDestination::Discard };
+                TaskOutputMode::Grouped { order, tag, destination }
+            }
             _ if stored.is_live => TaskOutputMode::Lines { tag },
             stdout_dir => TaskOutputMode::Grouped {
                 order,

@@ -11,7 +11,7 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use titan_fs::{create_private_dir_all, error_with_path};
+use titan_fs::{create_private_dir_all, create_private_file, error_with_path};
 use titan_proto::capture::{CaptureChannel, HEADER_BYTES, encode_header, parse_header};
 use titan_proto::id::{AttemptId, TaskId};
 
@@ -33,11 +33,13 @@ const MIN_FILE_BYTES: u64 = 4 << 10;
 /// File name prefix for the output of an attempt. The attempt ID follows.
 const ATTEMPT_FILE_PREFIX: &str = "attempt-";
 
-/// Whether an attempt has completed its task, which selects its budget.
+/// Selects the budget of an attempt's output.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum OutputClass {
     Completed,
     Unsuccessful,
+    /// The output was not printed, so there is no other copy. It has no limit.
+    Unprinted,
 }
 
 /// The directory of a batch's retained output, and how much this process has put there.
@@ -45,7 +47,7 @@ pub enum OutputClass {
 pub(super) struct RetainedOutput {
     dir: PathBuf,
     /// Indexed by [`OutputClass`].
-    used_bytes: [AtomicU64; 2],
+    used_bytes: [AtomicU64; 3],
 }
 
 impl RetainedOutput {
@@ -55,6 +57,9 @@ impl RetainedOutput {
 
     /// Returns the current limit on one stream, or `None` if the budget is used up.
     fn stream_limit_bytes(&self, class: OutputClass) -> Option<u64> {
+        if class == OutputClass::Unprinted {
+            return Some(u64::MAX);
+        }
         let used_bytes = self.used_bytes[class as usize].load(Ordering::Relaxed);
         let share_bytes = (BUDGET_BYTES / 2).saturating_sub(used_bytes) / STREAM_SHARE_DIVISOR;
         (used_bytes < BUDGET_BYTES).then_some(share_bytes.max(MIN_STREAM_LIMIT_BYTES))
@@ -81,9 +86,13 @@ impl Spool {
             let packed_bytes = self.packs().release_task_result(task, /* should_retain */ true);
             match packed_bytes {
                 Some(size_bytes) => return self.retained.charge(class, size_bytes),
-                // Retention is best effort.
                 None => {
-                    let _ = self.retain_task_file(task, attempt, class, limit_bytes);
+                    // Retention is best effort, but the only copy stays in the spool, where `titan logs` finds it too.
+                    if self.retain_task_file(task, attempt, class, limit_bytes).is_err()
+                        && class == OutputClass::Unprinted
+                    {
+                        return;
+                    }
                 }
             }
         }
@@ -102,9 +111,20 @@ impl Spool {
         let layout = OutputLayout::measure(&mut result)?;
         let dir = &self.retained.dir;
         let retained_path = attempt.map_or_else(|| dir.join(task.to_string()), |attempt| attempt_path(dir, attempt));
-        if !layout.has_files && layout.gaps(limit_bytes).iter().all(Range::is_empty) {
+        let is_complete = layout.gaps(limit_bytes).iter().all(Range::is_empty);
+        if is_complete && layout.files_offset.is_none() {
             self.retained.charge(class, result.stored_bytes()?);
             return create_private_dir_all(dir).and_then(|()| fs::rename(path, retained_path));
+        }
+        // Without a limit, the output may not fit in memory.
+        if let Some(output_bytes) =
+            layout.files_offset.filter(|offset| is_complete && *offset > BUDGET_BYTES / STREAM_SHARE_DIVISOR)
+        {
+            create_private_dir_all(dir)?;
+            let partial_path = retained_path.with_added_extension("new");
+            result.rewind()?;
+            io::copy(&mut result.take(output_bytes), &mut create_private_file(&partial_path)?)?;
+            return fs::rename(partial_path, retained_path);
         }
         let output = extract_output(&mut result, &layout.gaps(limit_bytes))?;
         match attempt {
@@ -115,6 +135,12 @@ impl Spool {
             }
             _ => self.retained.write(&retained_path, &output, class),
         }
+    }
+
+    /// Returns `true` if a task has a result with files.
+    pub fn has_output_files(&self, task: TaskId) -> io::Result<bool> {
+        let Some(mut result) = self.open(task)? else { return Ok(false) };
+        Ok(OutputLayout::measure(&mut result)?.files_offset.is_some())
     }
 
     /// Removes the result of a task that runs again, and retains it as the output of the earlier `attempt`.
@@ -148,24 +174,26 @@ impl Spool {
 struct OutputLayout {
     /// The lengths of stdout and stderr.
     stream_bytes: [u64; 2],
-    has_files: bool,
+    /// Where the output files start, if there are any.
+    files_offset: Option<u64>,
 }
 
 impl OutputLayout {
     fn measure(result: &mut StoredResult) -> io::Result<Self> {
         let mut stream_bytes = [0; 2];
-        let has_files = walk_output(result, &mut |channel, length, reader| {
+        let files_offset = walk_output(result, &mut |channel, length, reader| {
             stream_bytes[stream_index(channel)] += length;
             reader.seek_relative(length as i64)
         })?;
-        Ok(Self { stream_bytes, has_files })
+        Ok(Self { stream_bytes, files_offset })
     }
 
     /// Returns the parts of stdout and stderr that exceed the limit. They are empty if a stream fits.
     fn gaps(&self, limit_bytes: u64) -> [Range<u64>; 2] {
         let half_bytes = limit_bytes / 2;
-        self.stream_bytes
-            .map(|length| if length < limit_bytes + MIN_GAP_BYTES { 0..0 } else { half_bytes..length - half_bytes })
+        self.stream_bytes.map(|length| {
+            if length < limit_bytes.saturating_add(MIN_GAP_BYTES) { 0..0 } else { half_bytes..length - half_bytes }
+        })
     }
 }
 
@@ -176,10 +204,11 @@ fn stream_index(channel: CaptureChannel) -> usize {
 /// Receives the channel and the length of a record, and must read or skip its data.
 type RecordVisitor<'a> = &'a mut dyn FnMut(CaptureChannel, u64, &mut BufReader<&mut StoredResult>) -> io::Result<()>;
 
-/// Visits the stdout and stderr records of a result. The last one may be incomplete. Returns `true` if output files
-/// follow them.
-fn walk_output(result: &mut StoredResult, visit: RecordVisitor<'_>) -> io::Result<bool> {
-    let mut remaining_bytes = result.stored_bytes()?;
+/// Visits the stdout and stderr records of a result. The last one may be incomplete. Returns the offset of the
+/// output files, if any follow them.
+fn walk_output(result: &mut StoredResult, visit: RecordVisitor<'_>) -> io::Result<Option<u64>> {
+    let total_bytes = result.stored_bytes()?;
+    let mut remaining_bytes = total_bytes;
     result.rewind()?;
     let mut reader = BufReader::with_capacity(4 << 10, result);
     while let Some(data_bytes) = remaining_bytes.checked_sub(HEADER_BYTES as u64) {
@@ -187,13 +216,13 @@ fn walk_output(result: &mut StoredResult, visit: RecordVisitor<'_>) -> io::Resul
         reader.read_exact(&mut header)?;
         let (channel, length) = parse_header(header).ok_or(io::ErrorKind::InvalidData)?;
         if matches!(channel, CaptureChannel::Entry | CaptureChannel::Content) {
-            return Ok(true);
+            return Ok(Some(total_bytes - remaining_bytes));
         }
         let length = data_bytes.min(length.into());
         visit(channel, length, &mut reader)?;
         remaining_bytes = data_bytes - length;
     }
-    Ok(false)
+    Ok(None)
 }
 
 /// Returns the stdout and stderr records of a result, with a marker in place of each stream's gap.

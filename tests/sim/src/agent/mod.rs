@@ -81,10 +81,6 @@ impl ResultLocation for ResultsDir {
     fn create_dir(&self) -> io::Result<PathBuf> {
         DirBuilder::new().recursive(true).mode(0o700).create(&self.0).map(|()| self.0.clone())
     }
-
-    fn reserve(&self, _: u64) -> io::Result<()> {
-        Ok(())
-    }
 }
 
 pub(crate) struct SimAgent {

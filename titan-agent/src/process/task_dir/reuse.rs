@@ -1,5 +1,6 @@
 //! Keeps a persistent worker's directory at its path, and passes it from one attempt to the next.
 
+use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::sync::{Arc, PoisonError};
@@ -8,7 +9,7 @@ use std::time::{Duration, Instant};
 use titan_fs::as_path;
 use titan_proto::message::RetainedFiles;
 
-use super::{DirectoryUser, TaskDirectory, add_inputs, required_dirs};
+use super::{DirectoryUser, TaskDirectory, UnsentFiles, add_inputs, required_dirs};
 use crate::files::pool::total_bytes;
 use crate::files::start_marker::WorkerRecord;
 use crate::files::workspace::OpenPaths;
@@ -82,8 +83,8 @@ impl TaskDirectory {
     }
 
     /// Like [`Self::release`], but leaves the directory to its worker. Returns false if that cannot run another task.
-    pub(in crate::process) fn finish_task(&mut self, should_retain_unsent: bool) -> bool {
-        self.clean_up(should_retain_unsent, Self::report_retained_files)
+    pub(in crate::process) fn finish_task(&mut self, unsent: UnsentFiles) -> io::Result<bool> {
+        self.clean_up(unsent, Self::report_retained_files)
     }
 
     /// Moves out what an idle worker has written since its last status, so that it does not count as the next task's.
@@ -93,21 +94,19 @@ impl TaskDirectory {
             return true;
         }
         self.scan_with_open_files(worker);
-        self.clean_up(/* should_retain_unsent */ true, |task_dir, files| {
+        let result = self.clean_up(UnsentFiles::OfCompletedAttempt, |task_dir, files| {
             task_dir.warn(format!(
                 "a persistent worker wrote {} between two tasks; the host keeps it for 'titan fetch'",
                 files.largest_path
             ));
-        })
+        });
+        result.inspect_err(|error| self.warn(describe_lost_worker_files(error))).unwrap_or(false)
     }
 
-    fn clean_up(&mut self, should_retain_unsent: bool, on_retained: impl FnOnce(&Self, RetainedFiles)) -> bool {
+    fn clean_up(&mut self, unsent: UnsentFiles, on_retained: impl FnOnce(&Self, RetainedFiles)) -> io::Result<bool> {
         let host = Arc::clone(&self.host);
         let _shutdown_guard = host.shutdown_lock.read().unwrap_or_else(PoisonError::into_inner);
-        let (changes, retained_files) = self.save_files(DirectoryUser::Running, should_retain_unsent);
-        if let Some(retained_files) = retained_files {
-            on_retained(self, retained_files);
-        }
+        let (changes, result) = self.save_files(DirectoryUser::Running, unsent, on_retained);
         let is_reverted = self.workspace.finish_task(&changes);
         self.permit = None;
         self.cleaned_at = Instant::now();
@@ -119,18 +118,22 @@ impl TaskDirectory {
                 as_path(&input.path).display()
             ));
         }
-        is_reverted && open_input.is_none()
+        result.map(|()| is_reverted && open_input.is_none())
     }
 
     /// Like [`Self::release`], for a worker that has exited after its last attempt's outcome was reported.
     pub(in crate::process) fn release_idle(self) {
-        let should_retain_unsent = !self.has_incomplete_inputs;
-        self.release_with(should_retain_unsent, |task_dir, files| {
+        let unsent = if self.has_incomplete_inputs { UnsentFiles::Discard } else { UnsentFiles::OfCompletedAttempt };
+        let (host, reporter) = (Arc::clone(&self.host), self.reporter.clone());
+        let result = self.release_with(unsent, |task_dir, files| {
             task_dir.warn(format!(
                 "a persistent worker has left {} at its exit; the host keeps it for 'titan fetch'",
                 files.largest_path
             ));
         });
+        if let Err(error) = result {
+            host.warn(&reporter, describe_lost_worker_files(&error));
+        }
     }
 
     /// Fills an idle worker's directory with the inputs of its next attempt. Returns false if that is not possible.
@@ -166,4 +169,8 @@ impl TaskDirectory {
         self.permit = self.is_pooled.then(|| self.host.workspace_pool.acquire_without_waiting());
         true
     }
+}
+
+fn describe_lost_worker_files(error: &io::Error) -> String {
+    format!("cannot keep the files that a persistent worker wrote after its task, so they are deleted: {error}")
 }

@@ -46,10 +46,6 @@ impl ResultLocation for KeptResults<'_> {
         self.store.create_results_dir(self.rendezvous_name)
     }
 
-    fn reserve(&self, bytes: u64) -> io::Result<()> {
-        self.store.reserve(bytes)
-    }
-
     fn free_space(&self, path: &Path) -> bool {
         self.scratch.evictor.evict_for_write(path, 0, &mut self.scratch.evictor.mark())
     }

@@ -199,7 +199,7 @@ pub(super) fn load_jobs(
     batch.settings.updates_conda = args.update_conda;
     // With `--json`, stdout must contain only the summary.
     if batch.output.json {
-        batch.output.mode.mute();
+        batch.output.mode.store_instead();
     }
     let context = BatchFileContext { allows_large_jobs: args.allow_large_jobs, variables: args.set.clone(), ..context };
     let env = parse_env_vars(&args.env)?;

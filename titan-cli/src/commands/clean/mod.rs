@@ -158,7 +158,7 @@ fn hosts_of(batch: &StoredBatch) -> Vec<Host> {
 }
 
 fn hosts_with_kept_files(batch: &StoredBatch) -> Vec<Host> {
-    // If the journal is unreadable, the files stay until they expire.
+    // If the journal is unreadable, the files stay until the user selects their hosts.
     let reports = RetainedFileIndex::read(&batch.path).unwrap_or_default().reports;
     let names: BTreeSet<String> = reports.into_iter().map(|(host, _)| host).collect();
     hosts_of(batch).into_iter().filter(|host| names.contains(&host.name)).collect()

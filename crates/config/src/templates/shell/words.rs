@@ -25,6 +25,21 @@ pub fn named_paths(args: &[Vec<u8>]) -> BTreeSet<Vec<u8>> {
     patterns
 }
 
+/// Returns the paths that a script names only after `>>`.
+pub fn appended_paths(script: &[u8]) -> Vec<Vec<u8>> {
+    let words = split_with_roles(script, SHELL_OPERATORS);
+    let (appended, others): (BTreeSet<_>, BTreeSet<_>) =
+        words.into_iter().partition(|(role, _)| *role == Role::Appended);
+    let others: BTreeSet<&[u8]> = others.iter().map(|(_, word)| word.trim_prefix(b"./")).collect();
+    let paths = appended.iter().map(|(_, word)| word).filter(|word| !others.contains(word.trim_prefix(b"./")));
+    paths.filter(|word| !has_glob(word)).map(|word| unescape_glob(word)).collect()
+}
+
+/// Returns the script in a command such as `bash -e -c SCRIPT`.
+pub fn script_of(args: &[Vec<u8>]) -> Option<&[u8]> {
+    (0..args.len()).find(|index| is_followed_by_script(&args[..*index])).map(|index| &args[index][..])
+}
+
 /// Returns `true` if `words` end like `bash -e -c`.
 fn is_followed_by_script(words: &[Vec<u8>]) -> bool {
     let [before @ .., option] = words else { return false };
@@ -133,11 +148,27 @@ fn remove_star_operators(mut script: Vec<u8>) -> Vec<u8> {
     script
 }
 
-/// Splits a script into glob patterns, at whitespace and `separators` outside quotes.
+/// What a script does with a word.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Role {
+    Argument,
+    /// The word follows `>`.
+    Replaced,
+    /// The word follows `>>`.
+    Appended,
+}
+
+/// Like [`split_with_roles`], without the targets of output redirections.
 fn split(script: &[u8], separators: &[u8]) -> Vec<Vec<u8>> {
+    let words = split_with_roles(script, separators).into_iter();
+    words.filter(|(role, _)| *role == Role::Argument).map(|(_, word)| word).collect()
+}
+
+/// Splits a script into glob patterns, at whitespace and `separators` outside quotes.
+fn split_with_roles(script: &[u8], separators: &[u8]) -> Vec<(Role, Vec<u8>)> {
     let mut words = Vec::new();
     let mut word = Vec::new();
-    let mut is_redirected = false;
+    let mut role = Role::Argument;
     let mut bytes = script.iter().copied();
     while let Some(byte) = bytes.next() {
         match byte {
@@ -151,19 +182,21 @@ fn split(script: &[u8], separators: &[u8]) -> Vec<Vec<u8>> {
             _ if byte.is_ascii_whitespace() || separators.contains(&byte) => {
                 let word = std::mem::take(&mut word);
                 if !word.is_empty() {
-                    if !is_redirected {
-                        words.push(word);
-                    }
-                    is_redirected = false;
+                    words.push((std::mem::replace(&mut role, Role::Argument), word));
                 }
-                is_redirected = byte == b'>' || (is_redirected && byte != b'(');
+                role = match (byte, role) {
+                    (b'>', Role::Argument) => Role::Replaced,
+                    (b'>', _) => Role::Appended,
+                    (b'(', _) => Role::Argument,
+                    _ => role,
+                };
             }
             // At the start of a pattern, this would negate it.
             b'!' if !word.ends_with(b"[") => word.extend(escape_glob(b"!")),
             _ => word.push(byte),
         }
     }
-    words.extend((!word.is_empty() && !is_redirected).then_some(word));
+    words.extend((!word.is_empty()).then_some((role, word)));
     words
 }
 

@@ -1,0 +1,134 @@
+//! Finds the outputs of earlier runs that the user has edited, so that a new run does not destroy the edits.
+
+use std::collections::BTreeMap;
+use std::ops::Bound;
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+
+use titan_config::Diagnostic;
+use titan_config::templates::shell::quote_for_message;
+use titan_config::text::format_path_list;
+use titan_proto::files::BlobId;
+use titan_spec::batch::{Batch, EditedOutput, Job, ReusePolicy};
+use titan_spec::paths::{DeclaredOutput, path_from_bytes, path_to_bytes};
+
+use super::{Record, WrittenFile};
+use crate::files::contents::content_at;
+use crate::files::listing::{FileStamp, mtime_ns};
+use crate::files::output_catalog::project_path;
+
+#[derive(Debug, thiserror::Error)]
+#[error("job '{job}' would replace outputs that were edited after Titan wrote them: {}", format_path_list(paths))]
+pub struct EditedOutputsError {
+    job: String,
+    paths: Vec<Vec<u8>>,
+}
+
+impl Diagnostic for EditedOutputsError {
+    fn hint(&self) -> Option<String> {
+        Some(format!(
+            "to replace them and keep a backup, add --force {}; or move them away; or use them as they are, and run \
+             the later jobs with --only",
+            quote_for_message(self.job.as_bytes())
+        ))
+    }
+}
+
+impl Record {
+    /// Returns the files that tasks have created, and that now have contents which no task wrote.
+    pub fn edited_outputs(&self, root: &Path) -> Vec<EditedOutput> {
+        let created_files = self.written.iter().filter(|(_, file)| file.was_created);
+        let find_edit = |(path, file): (&Vec<u8>, &WrittenFile)| {
+            Some(EditedOutput { blob: file.edited_blob(&root.join(path_from_bytes(path)))?, path: path.clone() })
+        };
+        created_files.filter_map(find_edit).collect()
+    }
+
+    pub(super) fn has_written(&self, edit: &EditedOutput) -> bool {
+        self.written.get(&edit.path).is_some_and(|file| file.has_version(edit.blob))
+    }
+
+    /// Fails if a job of `batch` declares one of the `edits` as an output, unless `--force` names the job.
+    ///
+    /// Whether a job replaces a file that it does not declare is unknown, so a backup has to do for those.
+    pub fn check_edits(&self, batch: &Batch, edits: &[EditedOutput]) -> Result<(), EditedOutputsError> {
+        let user_edits = edits.iter().filter(|edit| !self.may_be_edit_of_task(&batch.root, &edit.path));
+        let edited_paths: BTreeMap<&[u8], &str> =
+            user_edits.map(|edit| (&edit.path[..], self.written[&edit.path].job.as_str())).collect();
+        if edited_paths.is_empty() {
+            return Ok(());
+        }
+        for job in batch.jobs.iter().filter(|job| job.reuse != ReusePolicy::Forced && !job.outputs.is_empty()) {
+            let paths = replaced_paths(job, &edited_paths, &batch.root);
+            if !paths.is_empty() {
+                return Err(EditedOutputsError { job: job.name.clone(), paths });
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns true if the file changed during a run with a task that declares no outputs, and so may have edited it.
+    fn may_be_edit_of_task(&self, root: &Path, path: &[u8]) -> bool {
+        let Ok(metadata) = root.join(path_from_bytes(path)).symlink_metadata() else { return false };
+        let mut tasks = self.jobs.values().flat_map(|job| &job.tasks).filter(|task| task.is_result_without_files());
+        tasks.any(|task| (task.run.started_at_ms..=task.recorded_at_ms).contains(&changed_at_ms(&metadata)))
+    }
+}
+
+impl WrittenFile {
+    /// Returns the hash of the file at `path`, unless it is missing or has contents that a task wrote.
+    fn edited_blob(&self, path: &Path) -> Option<BlobId> {
+        let metadata = path.metadata().ok().filter(|metadata| metadata.is_file() && metadata.size() > 0)?;
+        // Hashing every output would take as long as many tasks do.
+        let is_untouched = self.versions.iter().any(|version| {
+            let has_same_mtime = version.attributes.is_some_and(|written| written.mtime_ns == mtime_ns(&metadata));
+            has_same_mtime && changed_at_ms(&metadata) <= version.recorded_at_ms
+        });
+        if is_untouched {
+            return None;
+        }
+        // The output may be a symlink, or may have been written through one.
+        let blob = content_at(&path.canonicalize().ok()?).ok()?.blob()?;
+        let is_written_symlink =
+            || content_at(path).ok().and_then(|link| link.blob()).is_some_and(|link| self.has_version(link));
+        (!self.has_version(blob) && !(path.is_symlink() && is_written_symlink())).then_some(blob)
+    }
+}
+
+fn changed_at_ms(metadata: &std::fs::Metadata) -> u64 {
+    u64::try_from(FileStamp::from_metadata(metadata).ctime_ns / 1_000_000).unwrap_or(0)
+}
+
+/// Returns those of the `edited_paths` that a task of `job` would write without reading them first. Each of them has
+/// the name of the job that wrote it last.
+fn replaced_paths(job: &Job, edited_paths: &BTreeMap<&[u8], &str>, root: &Path) -> Vec<Vec<u8>> {
+    let mut paths: Vec<&[u8]> = Vec::new();
+    // The rows of a job that fans out are probably those of its last run.
+    if job.values.is_deferred() {
+        paths.extend(edited_paths.iter().filter(|(_, writer)| **writer == job.name).map(|(path, _)| *path));
+    }
+    for output in job.previewed_outputs() {
+        let declared_path = output.declared_path();
+        let prefix = path_to_bytes(&declared_path);
+        let candidates = edited_paths
+            .range::<[u8], _>((Bound::Included(prefix), Bound::Unbounded))
+            .map(|(path, _)| *path)
+            .take_while(|path| path.starts_with(prefix));
+        paths.extend(candidates.filter(|path| covers(&output, path)));
+    }
+    paths.sort_unstable();
+    paths.dedup();
+    if !paths.is_empty() {
+        for input in job.previewed_inputs() {
+            let input_path = project_path(root, path_from_bytes(&input.local_path));
+            if let Ok(index) = paths.binary_search(&&input_path[..]) {
+                paths.remove(index);
+            }
+        }
+    }
+    paths.into_iter().map(<[u8]>::to_vec).collect()
+}
+
+fn covers(output: &DeclaredOutput, local_path: &[u8]) -> bool {
+    titan_proto::files::OutputPattern { text: output.local_pattern(), is_glob: true }.covers(local_path)
+}

@@ -1,0 +1,65 @@
+//! The files that a job declares: for all of its rows, and implicitly by appending to an output.
+
+use titan_config::templates::shell::words::{appended_paths, script_of, substitute_variables};
+
+use super::job::{Job, RunSpec, expand_command};
+use crate::paths::{DeclaredInput, DeclaredOutput, path_to_bytes};
+
+impl Job {
+    /// Returns the outputs of all rows that are known when the batch starts.
+    pub fn previewed_outputs(&self) -> impl Iterator<Item = DeclaredOutput> {
+        self.previewed_rows().flat_map(|(values, number)| self.valid_outputs(&values, number))
+    }
+
+    /// Like [`Self::previewed_outputs`], for the inputs that are local paths.
+    pub fn previewed_inputs(&self) -> impl Iterator<Item = DeclaredInput> {
+        self.previewed_rows().flat_map(|(values, number)| {
+            let declared = self.inputs.iter().flat_map(|input| input.expand(&values, number, &self.project_dir));
+            let mut inputs = self.appended_inputs(&values, number, &self.valid_outputs(&values, number));
+            inputs.extend(declared.flatten());
+            inputs
+        })
+    }
+
+    /// Returns the values and the number of each row of [`JobValues::preview`](super::JobValues::preview).
+    fn previewed_rows(&self) -> impl Iterator<Item = (Vec<Vec<u8>>, u64)> {
+        self.values.preview().into_iter().flat_map(|array| {
+            (0..array.count() as u32).map(move |index| (array.values(index), u64::from(array.position(index)) + 1))
+        })
+    }
+
+    /// Leaves out an invalid path, which fails its task.
+    fn valid_outputs(&self, values: &[Vec<u8>], number: u64) -> Vec<DeclaredOutput> {
+        self.outputs.iter().flat_map(|output| output.outputs(values, number, &self.project_dir)).flatten().collect()
+    }
+
+    /// Returns an optional input for each file among a task's `outputs` that its script names only after `>>`. Without
+    /// the local file, the task would replace its contents instead of adding to them.
+    pub fn appended_inputs(&self, values: &[Vec<u8>], number: u64, outputs: &[DeclaredOutput]) -> Vec<DeclaredInput> {
+        if outputs.is_empty() || !self.is_command() {
+            return Vec::new();
+        }
+        let args = expand_command(&self.run, self.interpreter.as_ref(), values, number);
+        let args: Vec<Vec<u8>> = args.into_iter().map(|arg| arg.text).collect();
+        let script = if let RunSpec::Shell(_) = self.run { args.last().map(Vec::as_slice) } else { script_of(&args) };
+        let Some(script) = script.filter(|script| script.windows(2).any(|pair| pair == b">>")) else {
+            return Vec::new();
+        };
+        let variable = |name: &[u8]| {
+            let variable = self.env.iter().rfind(|variable| variable.name == name);
+            variable.map(|variable| variable.value.expand_text(values, number))
+        };
+        let to_input = |path: Vec<u8>| {
+            let input = DeclaredInput::new(&self.project_dir.relativize(&path, /* is_glob */ false), false).ok()?;
+            let task_path = input.task_path();
+            let output = outputs.iter().find(|output| output.pattern.covers(&task_path))?;
+            Some(DeclaredInput {
+                local_path: path_to_bytes(&output.local_path(&task_path)).to_vec(),
+                prefix_len: output.prefix_len() as usize,
+                is_optional: true,
+                ..DeclaredInput::default()
+            })
+        };
+        appended_paths(&substitute_variables(script, &variable)).into_iter().filter_map(to_input).collect()
+    }
+}
