@@ -12,6 +12,8 @@ mod lifecycle;
 mod mapping;
 mod projects;
 mod reporting;
+#[cfg(target_os = "linux")]
+mod safety;
 mod usage;
 
 /// Makes it visible in the test results that the Linux-only modules were skipped.

@@ -53,6 +53,22 @@ class HostsTest(unittest.TestCase):
         self.assertEqual((values, outside_files), ([1, 2, "3"], ["package", "single.py"]))
         self.assertNotEqual(worker_dir, os.getcwd())
 
+    def test_package_keeps_its_modules_but_not_its_ignored_files(self):
+        write("../library/tools/__init__.py", "")
+        write("../library/tools/.gitignore", "generated.py\n*.log\n")
+        write("../library/tools/generated.py", "")
+        write("../library/tools/private.log", "")
+
+        def list_package():
+            return sorted(set(os.listdir(importlib.import_module("tools").__path__[0])) - {"__pycache__"})
+
+        with mock.patch.object(sys, "path", [*sys.path, "../library"]):
+            with start_executor() as executor:
+                self.assertEqual(executor.submit(list_package).result(), [".gitignore", "__init__.py", "generated.py"])
+            write("../library/tools/.env", "TOKEN=1")
+            with self.assertRaisesRegex(BrokenExecutor, r"credentials.*\.env"), start_executor() as executor:
+                executor.submit(list_package).result()
+
     def test_second_version_of_a_file_causes_a_warning_at_once(self):
         with start_executor() as executor, contextlib.redirect_stderr(io.StringIO()) as stderr:
             for version in "abc":

@@ -85,8 +85,8 @@ pub(crate) fn may_have_left_attempts(recovered: &RecoveredState, batch: &Batch) 
     if has_rebooted && batch.cluster.is_local() && recovered.added_hosts.is_empty() {
         return false;
     }
-    // Unless the manager has recorded its exit, the journal may be missing attempts.
-    recovered.exit.is_none() || !recovered.unconfirmed_hosts().is_empty()
+    // Unless the manager has recorded that it stopped, the journal may be missing attempts.
+    !recovered.was_stopped() || !recovered.unconfirmed_hosts().is_empty()
 }
 
 /// Like [`may_have_left_attempts`], but returns false once every lease has expired.

@@ -273,6 +273,8 @@ impl RunFinalizer<'_> {
             if has_only_completed_tasks && !run_report.has_retained_files && !self.batch.has_checkpoints() {
                 UnfetchedList::save_without_remote_files(self.directory.path());
             }
+        } else if run_report.write_error.is_some() && matches!(self.mode, RunMode::New | RunMode::Resumed) {
+            self.directory.record_stop();
         }
         self.handle.record_results(self.batch);
         let should_list_outputs = run_report.shutdown_reason.is_none() && run_report.write_error.is_none();

@@ -40,6 +40,9 @@ pub struct DeclaredInput {
     /// Whether the task runs without the input if it does not exist. A stored input is never optional.
     #[serde(skip)]
     pub is_optional: bool,
+    /// Whether the input is one of the task's outputs, which it gets only because it appends to it.
+    #[serde(skip)]
+    pub is_appended: bool,
     /// Whether this shared input is a package of an embedding program, which the user has not named. The ignore rules
     /// of `--sync` then apply to its files. Since batch format 7.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]

@@ -197,7 +197,8 @@ mod tests {
         let mut remaining_ids: Vec<_> = store.batch_dirs(&HashSet::new()).map(|(id, _)| id.to_string()).collect();
         remaining_ids.retain(|id| id != new_batch.id().as_str());
         remaining_ids.sort();
-        assert_eq!(remaining_ids, ["cancelled1", "completed1", "failed1", "unfinished1"]);
+        // The journals are unreadable, so hosts may keep results of the unfinished batches.
+        assert_eq!(remaining_ids, ["cancelled1", "completed1", "failed1", "unfinished1", "unfinished2"]);
     }
 
     #[test]

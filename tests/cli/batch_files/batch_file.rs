@@ -203,8 +203,8 @@ fn dry_run_lists_tasks_without_running_them() {
     );
     assert!(stdout.contains("./stamp.sh frames/0002.png stamped/0002.png\n"), "{stdout}");
     output.assert_stderr_contains(
-        "stamp: 4 tasks, after frame; if a task is slow or its host stops responding, Titan may also run the task on a \
-         second host",
+        "frame: 4 tasks for 4 outputs; if a task is slow or its host stops responding, Titan may also run the task on a \
+         second host\n  stamp: 4 tasks, after frame; after a host failure, Titan reruns a task only when",
     );
     output.assert_stderr_contains("task 3: 1 file, 2 B");
     assert!(!env.path("frames").exists());

@@ -2,7 +2,8 @@
 
 use std::fs;
 
-use titan_tests::test_env::batches::{kill_titan, latest_batch_id, spawn_titan, task_start_counts};
+use rustix::process::Signal;
+use titan_tests::test_env::batches::{latest_batch_id, spawn_titan, task_start_counts};
 use titan_tests::test_env::{TestEnv, WAIT_TIMEOUT};
 use titan_tests::testbed::wait::wait_until;
 
@@ -106,58 +107,19 @@ fn reuse_reruns_tasks_that_depend_on_changed_side_effects() {
 }
 
 #[test]
-fn warning_about_concurrent_run_mentions_outputs_only_if_there_are_any() {
-    for (outputs, count) in [("[]", 0), ("['out']", 1)] {
-        let env = TestEnv::new();
-        let directory = env.path("").display().to_string();
-        // The first run waits for the second.
-        let script =
-            format!("touch out; cd {directory}; echo 1 >> begun; until test $(wc -l < begun) = 2; do sleep 0.02; done");
-        env.write("b.toml", format!("[[job]]\nname = 'one'\nshell = '{script}'\noutputs = {outputs}"));
-        let titan = spawn_titan(&env, "$titan batch b.toml");
-        wait_until(WAIT_TIMEOUT, "the task has started", || task_start_counts(&env).len() == 1);
-        env.run_titan("batch --fresh b.toml")
-            .assert_stderr_contains(" is already running b.toml")
-            .assert_stderr_count(count, "both batches write the same outputs");
-        titan.wait();
-    }
-}
-
-#[test]
-fn warns_about_concurrent_or_newer_runs_of_same_file() {
+fn resume_warns_about_a_newer_run_of_the_same_file() {
     let env = TestEnv::new();
-    let work_dir = env.path("").display().to_string();
-    let batch_file = |content: &str| {
-        format!(
-            "[[job]]\nname = 'one'\narray = {{ n = [1, 2] }}\nshell = 'echo {{n}} >> {work_dir}/begun; while ! test -e {work_dir}/go; do sleep \
-             0.02; done; echo {content} > {{n}}.out'\noutputs = ['{{n}}.out']\n"
-        )
-    };
-    env.write("b.toml", batch_file("old"));
-    let titan = spawn_titan(&env, "$titan batch b.toml");
-    wait_until(WAIT_TIMEOUT, "both tasks have started", || task_start_counts(&env).len() == 2);
-    let first_batch = latest_batch_id(&env);
-    // A second batch warns that the first is still running.
-    let concurrent_titan = spawn_titan(&env, "$titan batch --fresh b.toml");
-    wait_until(WAIT_TIMEOUT, "the second batch has started both tasks", || {
-        task_start_counts(&env).values().all(|count| *count == 2)
-    });
-    env.write("go", "");
-    concurrent_titan.wait().assert_stderr_contains(&format!(" is already running b.toml as batch {first_batch};"));
-    titan.wait().assert_exit_code(0);
-    // A third batch is killed, and a fourth completes. Resuming the third warns about the fourth.
-    fs::remove_file(env.path("go")).unwrap();
-    let titan = spawn_titan(&env, "$titan batch --fresh b.toml");
-    wait_until(WAIT_TIMEOUT, "the third batch has started both tasks", || {
-        task_start_counts(&env).values().all(|count| *count == 3)
-    });
-    let killed_batch = latest_batch_id(&env);
-    kill_titan(titan);
-    env.write("go", "");
-    env.write("b.toml", batch_file("new"));
-    env.run_sh("$titan batch --fresh b.toml").assert_exit_code(0);
+    let script = format!("echo 1 >> {}; {}; touch out", env.path("begun").display(), env.blocking_script());
+    env.write("b.toml", format!("[[job]]\nname = 'one'\nshell = '{script}'\noutputs = ['out']\n"));
+    let mut titan = spawn_titan(&env, "$titan batch b.toml");
+    wait_until(WAIT_TIMEOUT, "the task has started", || task_start_counts(&env).len() == 1);
+    let interrupted_batch = latest_batch_id(&env);
+    titan.send_signal(Signal::INT);
+    titan.wait().assert_exit_code(130);
+    env.unblock_tasks();
+    env.run_titan("batch b.toml").assert_exit_code(0);
     let newer_batch = latest_batch_id(&env);
-    env.run_sh(&format!("$titan resume {killed_batch}"))
+    env.run_titan(&format!("resume {interrupted_batch}"))
         .assert_exit_code(0)
         .assert_stderr_contains(&format!("batch {newer_batch} is a newer run of b.toml"));
     env.wait_for_cleanup();

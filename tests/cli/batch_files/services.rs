@@ -73,7 +73,7 @@ env = { URL = "postgres://{service.db}/x" }
 fn exited_service_restarts_while_dependent_tasks_wait() {
     let job = "[[job]]\nname = \"load\"\nshell = \"echo {n} >> {here}/ran; until test -e {here}/go{n}; do sleep 0.02; done\"\n\
                  array = { n = [1, 2] }\ncpus = 1\nafter = [\"db\"]\n";
-    let env = env_with_batch_file(&format!("{DB_SERVICE}{job}"));
+    let env = env_with_batch_file(&format!("{DB_SERVICE}stateful = false\n{job}"));
     env.write("up", "");
     let mut titan = batches::spawn_titan(&env, "$titan batch -j1 b.toml");
     titan.wait_for_stderr("db is ready");

@@ -77,18 +77,29 @@ fn inputs_of_queued_tasks_do_not_fill_the_disk() {
 }
 
 #[test]
-fn task_that_outruns_the_eviction_runs_once_more() {
+fn task_that_outruns_the_eviction_runs_again_only_if_that_is_allowed() {
     let script = r#"
-        fill_cache_mb 2; set_free_mb 20
         # A real write could be slow enough for the eviction to win, so this task only checks the free space.
         reserve='[ $(df -k --output=avail . | tail -1) -gt 21000 ] || { echo No space left on device >&2; exit 1; }'
-        $titan map -o out -s "echo >> $top/starts; $reserve; echo {} > out" ::: 1
-        test "$(wc -l < $top/starts)" = 2; wait_for_agent_exit
+        for options in '' --idempotent '--retries 1'; do
+            fill_cache_mb 2; set_free_mb 20; : > $top/starts; status=0
+            $titan map $options -o out -s "echo >> $top/starts; $reserve; echo {} > out" ::: 1 || status=$?
+            echo "exit $status after $(wc -l < $top/starts)"; wait_for_agent_exit
+        done
         # Without a cache to blame, a failure is final.
-        ! $titan map -o {} -s "echo >> $top/starts; fallocate -l 50000000 {}" ::: huge || exit 1
-        test "$(wc -l < $top/starts)" = 3"#;
+        ! $titan map --idempotent -o {} -s "echo >> $top/last; fallocate -l 50000000 {}" ::: huge || exit 1
+        wc -l < $top/last"#;
     let Some(output) = run_with_small_host(script) else { return };
-    output.assert_stderr_count(1, "Titan cleared its caches and runs the task again");
+    assert_eq!(output.stdout_text(), "exit 1 after 1\nexit 0 after 2\nexit 0 after 2\n1\n");
+}
+
+#[test]
+fn error_about_a_full_disk_names_the_files_that_wait_on_the_host() {
+    let script = r#"
+        $titan map -q -n0 -s 'head -c 3000000 /dev/zero > model' ::: 1; wait_for_agent_exit; set_free_mb 1
+        random_mb 3 > new; ! $titan map -i {} true ::: new"#;
+    let Some(output) = run_with_small_host(script) else { return };
+    output.assert_stderr_contains("2.9 MiB").assert_stderr_contains("titan fetch");
 }
 
 #[test]
@@ -105,7 +116,7 @@ fn eviction_spares_kept_files_and_the_inputs_of_another_batch() {
         queued_blob() { find $cache/blobs/?? -size 1000000c | grep -q .; }
         wait_until queued_blob; set_free_mb 0
         $titan map -o {} -s 'head -c 6000000 /dev/zero > {}' ::: large
-        queued_blob; test -s $cache/kept/*/*/unfetched; test ! -e $cache/venvs/old; test ! -e $cache/projects/0-*
+        queued_blob; test -s $cache/kept/*/expiring/*/unfetched; test ! -e $cache/venvs/old; test ! -e $cache/projects/0-*
         touch $top/go; wait $!; cksum first queued | cmp - sums"#,
     );
 }

@@ -94,22 +94,22 @@ fn status_and_attach_explain_wait_for_lease() {
 }
 
 #[test]
-fn command_without_outputs_waits_for_lease_even_with_sync() {
+fn command_waits_for_lease_whatever_files_it_has() {
     let _permit = BudgetPermit::acquire(THREE_HOSTS.len());
-    let env = TestEnv::new();
-    write_shell_cluster(&env, &THREE_HOSTS, 1);
-    let titan = spawn_titan(
-        &env,
-        &format!("$titan map --sync {LONG_LEASE_OPTIONS} -s '{}' ::: 1", block_once_script(&env, "{}")),
-    );
-    let (agent_pid, host) = suspend_agent(&env);
-    wait_until(WAIT_TIMEOUT, "status explains the wait", || {
-        explains_lease_wait(&env.run_titan("status").stdout_text(), &host)
-    });
-    send_signal(agent_pid, Signal::CONT);
-    env.unblock_tasks();
-    titan.wait().assert_exit_code(0);
-    assert_eq!(task_start_counts(&env)["1"], 1);
+    for options in ["--sync", "-o out"] {
+        let env = TestEnv::new();
+        write_shell_cluster(&env, &THREE_HOSTS, 1);
+        let script = format!("{}; touch out", block_once_script(&env, "{}"));
+        let titan = spawn_titan(&env, &format!("$titan map {options} {LONG_LEASE_OPTIONS} -s '{script}' ::: 1"));
+        let (agent_pid, host) = suspend_agent(&env);
+        let status = || env.run_titan("status").stdout_text();
+        wait_until(WAIT_TIMEOUT, "status explains the wait", || explains_lease_wait(&status(), &host));
+        assert!(status().contains("titan host down"), "{}", status());
+        send_signal(agent_pid, Signal::CONT);
+        env.unblock_tasks();
+        titan.wait().assert_exit_code(0);
+        assert_eq!(task_start_counts(&env)["1"], 1);
+    }
 }
 
 #[test]

@@ -380,17 +380,15 @@ fn retry_failed_defaults_to_most_recent_batch() {
     process.wait_for_stderr(" started on ");
     process.send_signal(Signal::TERM);
     process.wait().assert_exit_code(143);
+    let old_id = latest_batch_id(&env);
 
-    // `--retry-failed` selects the newer batch, which has failed. A plain `resume` then selects the interrupted one.
+    // `--retry-failed` selects the newer batch, which has failed. The interrupted one needs its ID.
     env.run_sh("$titan map -s 'test -e go && echo new' -n0 ::: 1").assert_exit_code(1);
     env.write("go", "");
     let output = env.run_sh("$titan resume --retry-failed").assert_exit_code(0);
     assert_eq!(output.stdout_text(), "new\n");
-    output.assert_stderr_excludes("will resume in its original directory");
-    let output = env.run_sh("$titan resume --quiet").assert_exit_code(0);
-    assert_eq!(output.stdout_text(), "old\n");
-    output
-        .assert_stderr_contains("will resume in its original directory, ")
-        .assert_stderr_contains("elsewhere: titan map ");
+    let output = env.run_titan("resume").assert_exit_code(0);
+    assert_eq!(output.assert_stderr_contains(&old_id).stdout_text(), "");
+    assert_eq!(env.run_titan(&format!("resume {old_id}")).assert_exit_code(0).stdout_text(), "old\n");
     env.wait_for_cleanup();
 }

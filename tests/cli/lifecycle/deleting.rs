@@ -1,4 +1,4 @@
-//! Tests the rule that `titan clean` and retention share: the only copy of something goes only by age or by force.
+//! Tests the rule that `titan clean` and retention share: the only copy of something goes only by force.
 
 use std::fs;
 
@@ -10,6 +10,8 @@ use titan_tests::testbed::{Signal, wait_until};
 
 /// The arguments of a map whose two tasks each leave a file on the host.
 const LEAVES_MODELS: &str = "--cluster c.toml -S alpha -s 'echo {} >model' ::: a b";
+/// The arguments of a map that leaves a file beside its declared output.
+const LEAVES_EXTRA_FILE: &str = "--cluster c.toml -S alpha -o out touch out ::: extra";
 
 fn env_with_hosts() -> TestEnv {
     let env = TestEnv::new();
@@ -215,10 +217,36 @@ fn limit_of_100_batches_skips_unread_results() {
 }
 
 #[test]
-fn protected_batch_expires_after_14_days_for_clean_and_retention() {
-    for command in ["map true ::: 1", "clean"] {
+fn unread_output_does_not_expire() {
+    let env = TestEnv::new();
+    let id = run_map(&env, "--detach echo ::: answer");
+    set_age(&env, &id, 1_000);
+    apply_retention(&env);
+    assert_kept(&env, &id, "unread_output");
+    assert_eq!(follow_hint(&env, &id), "answer\n");
+}
+
+#[test]
+fn interrupted_batch_expires_unless_it_has_unprinted_output() {
+    for (values, should_exist) in [("1", false), ("1 2", true)] {
         let env = TestEnv::new();
-        let id = run_map(&env, "--detach echo ::: answer");
+        let script = format!("test {{}} = 2 || {{ {}; }}; echo {{}}", env.blocking_script());
+        let mut map = spawn_titan(&env, &format!("$titan map -k -j2 -s '{script}' ::: {values}"));
+        wait_for_task_counts(&env, usize::from(should_exist), 1);
+        map.send_signal(Signal::INT);
+        map.wait();
+        let id = latest_batch_id(&env);
+        set_age(&env, &id, 91);
+        apply_retention(&env);
+        assert_eq!(exists(&env, &id), should_exist, "{values}");
+    }
+}
+
+#[test]
+fn batch_with_only_expiring_files_is_protected_for_14_days() {
+    for command in ["map true ::: 1", "clean"] {
+        let env = env_with_hosts();
+        let id = run_map(&env, LEAVES_EXTRA_FILE);
         for (days, should_exist) in [(13, true), (15, false)] {
             set_age(&env, &id, days);
             env.run_titan(command).assert_exit_code(0);
@@ -285,8 +313,8 @@ fn discard_keeps_record_of_unreachable_host_until_clean_reaches_it() {
 
 #[test]
 fn starting_a_batch_examines_a_bounded_number_of_protected_batches() {
-    let env = TestEnv::new();
-    let id = run_map(&env, "--detach echo ::: answer");
+    let env = env_with_hosts();
+    let id = run_map(&env, LEAVES_EXTRA_FILE);
     copy_batch(&env, &id, 49);
     let remaining_count =
         || env.run_sh(&format!("ls -d {}/{id}*", env.batches_dir().display())).stdout_text().lines().count();

@@ -172,7 +172,7 @@ fn hung_last_task_gets_speculative_attempt_on_idle_host() {
         "test {{}} = 4 && mv {} . 2>&- && sleep 1000; echo $TITAN_ATTEMPT > {{}}.txt",
         hang_trigger_file.display()
     );
-    let mut command = env.titan_command("map -v --cluster c.toml --retries 0 -o {}.txt -s");
+    let mut command = env.titan_command("map -v --cluster c.toml --retries 0 --rerun anytime -o {}.txt -s");
     command.arg(&script).args([":::", "1", "2", "3", "4"]);
     TestProcess::spawn(&mut command)
         .wait()

@@ -46,18 +46,19 @@ impl ManagerChange {
     /// Replaces the manager that `process` runs. Returns the `titan resume` or `titan attach` process that prints the
     /// remaining results.
     fn apply(self, env: &TestEnv, process: TestProcess) -> TestProcess {
+        let id = latest_batch_id(env);
         match self {
             Self::Resume => {
                 kill_titan(process);
-                let mut resume = spawn_titan(env, "$titan resume");
+                let mut resume = spawn_titan(env, &format!("$titan resume {id}"));
                 resume.wait_for_stderr("resuming batch");
                 resume
             }
             Self::Failover => {
-                env.run_titan("detach").assert_exit_code(0);
+                env.run_titan(&format!("detach {id}")).assert_exit_code(0);
                 process.wait();
                 kill_leader(env);
-                spawn_titan(env, "$titan attach")
+                spawn_titan(env, &format!("$titan attach {id}"))
             }
         }
     }

@@ -27,11 +27,12 @@ fn resume_after_kill_skips_completed_tasks() {
     kill_titan(titan);
     let states_at_kill = task_states(&env);
     env.write("go", "");
-    // A batch can be resumed from any directory.
+    // With its ID, a batch can be resumed from any directory.
+    let resume = format!("$titan resume {}", latest_batch_id(&env));
     let other_dir = env.path("elsewhere");
     fs::create_dir(&other_dir).unwrap();
     let stdout_file = fs::File::options().append(true).open(env.path("stdout")).unwrap();
-    TestProcess::spawn_with_stdout(exec_command(&env, "$titan resume").current_dir(other_dir), stdout_file)
+    TestProcess::spawn_with_stdout(exec_command(&env, &resume).current_dir(other_dir), stdout_file)
         .wait()
         .assert_exit_code(0);
     let expected: String = (1..=8).map(|number| format!("out {number}\n")).collect();

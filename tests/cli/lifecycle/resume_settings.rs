@@ -1,7 +1,7 @@
 //! Tests of resuming a batch with other environment variables or other limits.
 
 use titan_tests::test_env::TestEnv;
-use titan_tests::test_env::batches::latest_batch_dir;
+use titan_tests::test_env::batches::{latest_batch_dir, latest_batch_id};
 use titan_tests::test_env::shell_hosts::write_shell_cluster;
 
 const WARNING: &str = "differs from the one that the batch started with: ";
@@ -12,7 +12,8 @@ fn resume_names_the_variables_that_differ() {
     let start = "RATE=hunter2 MODE=a KEPT=1 TMUX=1 $titan map -q --env KEPT -n0 -s 'echo mode $MODE >&2; false' ::: 1";
     env.run_sh(start).assert_exit_code(1);
     env.run_sh(&format!("grep -r hunter2 '{}'", latest_batch_dir(&env).display())).assert_exit_code(1);
-    env.run_sh("cd /; RATE=hunter2 MODE=a DISPLAY=:1 SSH_AUTH_SOCK=/s $titan resume --retry-failed")
+    let id = latest_batch_id(&env);
+    env.run_sh(&format!("cd /; RATE=hunter2 MODE=a DISPLAY=:1 SSH_AUTH_SOCK=/s $titan resume --retry-failed {id}"))
         .assert_stderr_contains("mode a")
         .assert_stderr_excludes(WARNING);
     env.run_sh("MODE=b EXTRA=1 $titan resume --retry-failed")

@@ -34,8 +34,8 @@ fn resume_runs_only_new_values_and_appends_to_log() {
         assert_eq!(env.read_text("log").matches("Seq").count(), 1, "the header should be written only once");
         assert_eq!(env.run_sh(&format!("{map_command} ::: a b c d 'e e'")).assert_exit_code(0).stdout_text(), "");
         assert_eq!(
-            env.run_sh(&format!("seq 7 | {map_command}")).assert_exit_code(0).stdout_text(),
-            "6 6\n7 7\n",
+            env.run_sh(&format!("printf '%s\\n' a b c d 'e e' f g | {map_command}")).assert_exit_code(0).stdout_text(),
+            "6 f\n7 g\n",
             "piped values should be skipped too"
         );
         env.wait_for_cleanup();
@@ -75,12 +75,11 @@ fn only_resume_failed_reruns_failed_tasks() {
 fn resume_warns_if_logged_commands_differ() {
     let env = TestEnv::new();
     env.run_sh("$titan map --joblog log echo ::: a 'b  b' c").assert_exit_code(0);
-    // The log identifies tasks by number. Prepending a value changes the commands of tasks 1 to 3, which are still
-    // skipped.
-    let output = env.run_sh("$titan map --resume --joblog log echo ::: new a 'b  b' c").assert_exit_code(0);
-    assert_eq!(output.stdout_text(), "c\n");
+    // The values are the same, so tasks 1 to 3 are still skipped.
+    let output = env.run_sh("$titan map --resume --joblog log echo new ::: a 'b  b' c d").assert_exit_code(0);
+    assert_eq!(output.stdout_text(), "new d\n");
     let warning = "warning: skipped 3 tasks that the job log lists with a different command (task 1 was 'echo a' and is \
-         now 'echo new')";
+         now 'echo new a')";
     output.assert_stderr_contains(warning);
     // A missing log is accepted, but a file that is not a job log is a usage error.
     let script =

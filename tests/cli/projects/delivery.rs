@@ -5,7 +5,7 @@ use std::fs;
 
 use titan_tests::budget::BudgetPermit;
 use titan_tests::test_env::TestEnv;
-use titan_tests::test_env::batches::{count_tasks_in_state, spawn_titan, task_start_counts};
+use titan_tests::test_env::batches::{count_tasks_in_state, latest_batch_id, spawn_titan, task_start_counts};
 use titan_tests::test_env::shell_hosts::{blocking_task_script, wait_for_started_tasks, write_shell_cluster};
 
 /// Size of the file system that the tests fill up.
@@ -77,17 +77,17 @@ fn attach_recovers_from_moved_project_and_occupied_output_path() {
     write_shell_cluster(&env, &["alpha"], /* slots */ 1);
     env.run_sh("mkdir old; cd old; $titan map --detach --cluster ../c.toml -o {} touch {} ::: a b").assert_exit_code(0);
     // Titan must not recreate the moved project directory. It suggests a symlink instead.
-    env.run_sh("mv old new; cd new; $titan attach")
+    env.run_sh(&format!("mv old new; cd new; $titan attach {}", latest_batch_id(&env)))
         .assert_exit_code(2)
         .assert_stderr_contains("working directory")
         .assert_stderr_contains("symlink");
     assert!(!env.path("old").exists());
     // Follow that hint, but let a directory occupy the path of output `a`. Output `b` is still delivered.
-    env.run_sh("ln -s new old; mkdir new/a; $titan attach")
+    env.run_sh("ln -s new old; mkdir new/a; cd new; $titan attach")
         .assert_exit_code(4)
         .assert_stderr_contains("a directory with that name already exists");
     assert!(env.path("new/b").is_file());
-    env.run_sh("rmdir new/a; $titan attach").assert_exit_code(0).assert_stderr_excludes("cannot write");
+    env.run_sh("rmdir new/a; cd new; $titan attach").assert_exit_code(0).assert_stderr_excludes("cannot write");
     assert!(env.path("new/a").is_file());
     env.wait_for_cleanup();
 }
@@ -102,9 +102,10 @@ fn project_moved_during_batch_is_not_recreated() {
     fs::rename(env.path("old"), env.path("new")).unwrap();
     env.unblock_tasks();
     process.wait().assert_exit_code(4).assert_stderr_contains("moved or deleted");
-    env.run_titan("resume").assert_exit_code(2).assert_stderr_contains("working directory");
+    let resume = format!("resume {}", latest_batch_id(&env));
+    env.run_titan(&resume).assert_exit_code(2).assert_stderr_contains("working directory");
     assert!(!env.path("old").exists());
-    env.run_sh("mv new old; $titan resume").assert_exit_code(0);
+    env.run_sh("mv new old; cd old; $titan resume").assert_exit_code(0);
     assert_eq!((env.read_text("old/out").as_str(), task_start_counts(&env)["1"]), ("1\n", 1));
 }
 

@@ -10,17 +10,16 @@ fn default_batch_from_another_directory_is_announced_once() {
         .assert_exit_code(1);
     let id = latest_batch_id(&env);
     let notice = format!("titan: using batch {id} (map) from another directory: {}\n", env.path("survey").display());
-    for args in
-        ["status", "tasks", "export", "logs", "logs 1", "fetch", "report", "attach", "detach", "retry 1", "resume"]
-    {
+    for args in ["status", "tasks", "export", "logs", "logs 1", "fetch", "report"] {
         env.run_titan(args).assert_stderr_count(1, &notice);
         env.run_sh(&format!("cd link; $titan {args}")).assert_stderr_excludes("another directory");
     }
-    for args in ["status map", "logs map 1", "retry 1 map", "attach -q", "logs mistyped", &format!("logs {}", &id[..3])]
-    {
+    for args in ["status map", "logs map 1", "logs mistyped", &format!("logs {}", &id[..3])] {
         env.run_titan(args).assert_stderr_excludes("another directory");
     }
-    env.run_titan("resume --retry-failed").assert_stderr_count(1, env.path("survey").to_str().unwrap());
+    for args in ["attach", "detach", "retry 1", "resume"] {
+        env.run_sh(&format!("cd link; $titan {args}")).assert_stderr_excludes("another directory");
+    }
 }
 
 #[test]

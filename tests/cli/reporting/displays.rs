@@ -3,6 +3,7 @@
 use serde_json::json;
 use titan_prerequisites::quick_or_exhaustive;
 use titan_random::SeededRng;
+use titan_tests::test_env::batches::latest_batch_id;
 use titan_tests::test_env::terminal::PseudoTerminal;
 use titan_tests::test_env::{ProcessOutput, TestEnv, TestProcess, WAIT_TIMEOUT};
 use titan_tests::testbed::wait_until;
@@ -95,6 +96,7 @@ fn check_progress_bars(env: &TestEnv, names: &AwkwardNames) {
 
 fn check_messages_and_tables(env: &TestEnv, names: &AwkwardNames) {
     let AwkwardNames { shown, host, .. } = names;
+    let id = latest_batch_id(env);
     for (args, exit_code, expected) in [
         ("batches", 0, shown),
         (r#"status "$name""#, 0, shown),
@@ -102,8 +104,9 @@ fn check_messages_and_tables(env: &TestEnv, names: &AwkwardNames) {
         (r#"tasks "$name""#, 0, shown),
         ("logs", 0, host),
         ("hosts --cluster c.toml", 0, host),
-        (r#"resume "$name""#, 1, shown),
-        (r#"resume -v --retry-failed "$name""#, 1, shown),
+        (r#"resume "$name""#, 2, shown),
+        (&format!("resume {id}"), 1, shown),
+        (&format!("resume -v --retry-failed {id}"), 1, shown),
         (r#"report "$name" -o "$name.html""#, 0, shown),
         (r#"batch --check "$name/$name.toml""#, 0, shown),
         (r#"map false ::: "$name""#, 1, shown),

@@ -138,11 +138,15 @@ fn requests_to_finished_batch_suggest_status_and_resume() {
 
 #[test]
 fn other_ways_to_retry_suggest_resume() {
-    for (subcommand, args) in [("retry", "2"), ("map", "--retry-failed")] {
-        let env = TestEnv::new();
-        run_failing_map(&env);
-        assert_retries_failed_task(&env, &run(&env, subcommand, args).assert_exit_code(2).hint("titan resume"));
-    }
+    let env = TestEnv::new();
+    run_failing_map(&env);
+    assert_retries_failed_task(&env, &run(&env, "retry", "2").assert_exit_code(2).hint("titan resume"));
+    // This hint names no batch, so it applies to the current directory.
+    let env = TestEnv::new();
+    run_failing_map(&env);
+    env.write("fixed", "");
+    let resume_command = run(&env, "map", "--retry-failed").assert_exit_code(2).hint("titan resume");
+    assert_eq!(env.run_hint(&resume_command).assert_exit_code(0).stdout_text(), "task 2\n");
 }
 
 #[test]
@@ -269,7 +273,7 @@ fn resume_with_managers_suggests_detaching() {
     map.send_signal(Signal::INT);
     map.wait();
     let detach_command = run(&env, "resume", "--detach --managers 1 map").assert_exit_code(0).hint("titan detach");
-    run_elsewhere(&env, &detach_command).assert_exit_code(0);
+    env.run_hint(&detach_command).assert_exit_code(0);
     env.unblock_tasks();
     assert_eq!(run(&env, "attach", "").assert_exit_code(0).stdout_text(), "1\n2\n3\n4\n");
 }

@@ -39,7 +39,7 @@ pub(super) fn map_args(schedule: &ChaosSchedule) -> Vec<&'static str> {
     };
     let file_args: &[&str] = match schedule.output_file_mode {
         OutputFileMode::None => &[],
-        OutputFileMode::Declared => &["-i", "in/{#}", "-o", "out.{#}.first", "-o", "out.{#}.last", "--speculate=off"],
+        OutputFileMode::Declared => &["-i", "in/{#}", "-o", "out.{#}.first", "-o", "out.{#}.last"],
         OutputFileMode::Synced => &["-i", "in/{#}", "--sync", "--exclude=in"],
     };
     [input_args, file_args].concat()

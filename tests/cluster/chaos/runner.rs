@@ -148,11 +148,8 @@ impl<'scope, 'env, 'user, 'cluster> ScheduleRunner<'scope, 'env, 'user, 'cluster
     fn start_batch(&mut self) {
         let agent_faults = "";
         let cluster_file = ClusterFileBuilder::with_hosts(&[&MANAGER_HOSTS[..], &[WORKER_HOST]].concat(), agent_faults)
-            .scheduler_setting(&format!("lease = '{}s'", LEASE.as_secs()));
-        let cluster_file = match self.schedule.output_file_mode {
-            OutputFileMode::Declared => cluster_file.short_heartbeat(),
-            OutputFileMode::None | OutputFileMode::Synced => cluster_file.short_health_timeout(),
-        };
+            .scheduler_setting(&format!("lease = '{}s'", LEASE.as_secs()))
+            .short_health_timeout();
         data::write_inputs(self.cluster, self.schedule.task_count());
         let cluster_path = self.cluster.write_cluster_file(&cluster_file);
         let script = tasks::task_script(self.schedule);

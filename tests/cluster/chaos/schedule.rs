@@ -42,8 +42,7 @@ pub(super) enum InputMode {
 pub(super) enum OutputFileMode {
     /// The tasks write no files.
     None,
-    /// The files are declared with `-o`. Titan may start a second, overlapping attempt of such a task once its host is
-    /// unhealthy. To prevent that, these runs use a health timeout that is longer than any fault.
+    /// The files are declared with `-o`.
     Declared,
     /// The files are not declared, and titan downloads them because of `--sync`.
     Synced,
@@ -162,13 +161,7 @@ impl ChaosSchedule {
         } else {
             rng.pick(&[InputMode::Values, InputMode::FileChunks, InputMode::PipeChunks])
         };
-        // A host must become unhealthy before it can be declared dead. That rules out `OutputFileMode::Declared`, whose
-        // runs use a long health timeout.
-        let output_file_mode = if actions.contains(&ChaosAction::DeclareWorkerDead) {
-            rng.pick(&[OutputFileMode::None, OutputFileMode::Synced])
-        } else {
-            rng.pick(&[OutputFileMode::None, OutputFileMode::Declared, OutputFileMode::Synced])
-        };
+        let output_file_mode = rng.pick(&[OutputFileMode::None, OutputFileMode::Declared, OutputFileMode::Synced]);
         Self { task_durations, starts_detached, state_disk_kind, input_mode, output_file_mode, steps }
     }
 

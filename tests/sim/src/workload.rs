@@ -141,9 +141,8 @@ pub(crate) fn build_jobs(scenario: &SimScenario, version: u32) -> Vec<Job> {
         sync: plan.files.syncs_project.then(ProjectSync::default),
         retry_wait: plan.retry_wait,
         retries: Some(plan.retries),
-        // The attempts of an idempotent job may overlap, which `Anytime` allows. A job that declares outputs has that
-        // policy by default, so it is set explicitly only for jobs without outputs.
-        rerun: (plan.kind == JobKind::Idempotent && !plan.files.declares_output).then_some(RerunPolicy::Anytime),
+        // Other jobs have the default policy, which must keep their attempts apart whatever files they declare.
+        rerun: (plan.kind == JobKind::Idempotent).then_some(RerunPolicy::Anytime),
         dependencies: plan.dependency.iter().map(|job| JobDependency::on_entire_job(JobId(*job as u32))).collect(),
         service: (plan.kind == JobKind::Service).then(|| service_settings(plan)),
         ..Job::default()

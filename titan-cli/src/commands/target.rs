@@ -31,8 +31,9 @@ pub(super) fn choose(candidates: &[StoredBatch], subject: &str) -> Result<Option
     if let Some(batch) = candidates.iter().find(|batch| is_in_current_dir(batch)) {
         return Ok(Some(batch.clone()));
     }
-    if candidates.is_empty() {
-        return Ok(None);
+    // An unreadable batch may belong to this directory. No command can run its tasks, and the error says why.
+    if candidates.first().is_none_or(|newest| frontend::working_dir(newest).is_none()) {
+        return Ok(candidates.first().cloned());
     }
     Err(CliError::with_hint(exit::USAGE, format!("the current directory has no {subject}"), list_others(candidates)))
 }

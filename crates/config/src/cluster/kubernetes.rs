@@ -107,7 +107,7 @@ mod tests {
         let hosts = parse_cluster(&format!("[[host]]\nkubernetes = {table}"), Trust::Named).unwrap().hosts;
         assert_eq!(hosts.iter().map(|host| &host.name).collect::<Vec<_>>(), ["kubernetes-1", "kubernetes-2"]);
         assert_eq!((hosts[1].pod(), hosts[1].allocated_gpus()), (Some(pod), Some(1)));
-        assert!(hosts[0].task_env().is_empty());
+        assert!(hosts[0].task_env().keys().eq([titan_proto::command::EPHEMERAL_HOST_ENV]));
     }
 
     #[test]

@@ -6,6 +6,7 @@
 
 use std::collections::BTreeMap;
 use std::time::Duration;
+
 use titan_proto::command::EPHEMERAL_HOST_ENV;
 
 use super::destination::Destination;

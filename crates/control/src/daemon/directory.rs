@@ -209,14 +209,18 @@ mod tests {
     }
 
     #[test]
-    fn remove_stale_skips_recent_and_running_daemons() {
-        let (temp_dir, root) = root_with(&[("old", "a"), ("running", "b"), ("recent", "c")]);
-        for path in ["old/membership", "old/started", "running/membership", "running/started", "recent/membership"] {
+    fn remove_stale_skips_recent_running_and_started_daemons() {
+        let (temp_dir, root) = root_with(&[("old", "a"), ("running", "b"), ("recent", "c"), ("started", "d")]);
+        for name in ["old", "running", "recent"] {
+            fs::remove_file(temp_dir.path().join(name).join("started")).unwrap();
+        }
+        for path in ["old/membership", "running/membership", "started/membership", "started/started"] {
             let file = fs::File::open(temp_dir.path().join(path)).unwrap();
             file.set_modified(SystemTime::UNIX_EPOCH).unwrap();
         }
         root.remove_stale(Duration::from_secs(3_600), |name| name == "running");
-        assert_eq!(root.daemon_names().collect::<BTreeSet<_>>(), ["recent", "running"].map(String::from).into());
+        let expected = ["recent", "running", "started"].map(String::from).into();
+        assert_eq!(root.daemon_names().collect::<BTreeSet<_>>(), expected);
     }
 
     #[test]

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use titan_manager::journal::{SignaturePart, StoredSignature, WorkdirKind};
 use titan_proto::files::{BlobId, parent_dirs};
 use titan_proto::id::JobId;
-use titan_spec::paths::DeclaredInput;
+use titan_spec::paths::{DeclaredInput, path_from_bytes};
 
 use super::legacy::LegacySignature;
 use crate::environment::EnvironmentHashes;
@@ -67,7 +67,15 @@ impl TaskSignature {
     /// Adds the task's listings. `declared` are the inputs from which its own one was built.
     pub fn add_inputs(&mut self, shared: Option<&InputListing>, own: &InputListing, declared: &[DeclaredInput]) {
         let wants_python_cache = declared.iter().any(|input| is_in_python_cache(&input.local_path));
-        let counted = || own.digests.iter().filter(|(path, _)| wants_python_cache || !is_in_python_cache(path));
+        // A task changes the files that it appends to, so it would never be reused if they counted.
+        let appended_paths: Vec<_> =
+            declared.iter().filter(|input| input.is_appended).map(DeclaredInput::task_path).collect();
+        let is_counted = |path: &[u8]| {
+            let is_appended =
+                appended_paths.iter().any(|appended| path_from_bytes(appended).starts_with(path_from_bytes(path)));
+            !is_appended && (wants_python_cache || !is_in_python_cache(path))
+        };
+        let counted = || own.digests.iter().filter(|(path, _)| is_counted(path));
         // A task reports the directories around its outputs only in some runs, so only empty directories count.
         let parents: BTreeSet<&[u8]> = counted().flat_map(|(path, _)| parent_dirs(path)).collect();
         for (path, digest) in counted() {

@@ -57,6 +57,7 @@ impl Job {
                 local_path: path_to_bytes(&output.local_path(&task_path)).to_vec(),
                 prefix_len: output.prefix_len() as usize,
                 is_optional: true,
+                is_appended: true,
                 ..DeclaredInput::default()
             })
         };

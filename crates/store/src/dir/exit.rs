@@ -2,9 +2,9 @@
 
 use std::{fs, io};
 
-use titan_manager::FinishReason;
 use titan_manager::journal::JournalEntry;
 use titan_manager::journal::recovered::ManagerExit;
+use titan_manager::{FinishReason, ManagerRecord, SavedState};
 
 use super::{BatchDir, ENVIRONMENT_FILE, SNAPSHOT_DIR, UNFETCHED_FILE, UNPRINTED_MARKER};
 use crate::checkpoints::CHECKPOINTS_DIR;
@@ -26,6 +26,12 @@ impl BatchDir {
     pub fn mark_results_printed(&self) {
         // Most batches have no marker.
         let _ = fs::remove_file(self.path.join(UNPRINTED_MARKER));
+    }
+
+    /// Records that the manager has stopped its tasks and starts no more, although it cannot record an exit.
+    pub fn record_stop(&self) {
+        let record = ManagerRecord::Saved(SavedState::Interrupted);
+        self.journal.append_and_flush([JournalEntry::Manager { record, at_ms: titan_system::now_ms() }], None);
     }
 
     /// Records that the manager has stopped. A final exit also leaves the batch in `state`, and deletes the files that

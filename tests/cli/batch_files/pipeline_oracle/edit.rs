@@ -128,13 +128,14 @@ pub(super) fn toggle_temporary(rng: &mut SeededRng, project: &mut Project) -> Op
 
 fn damage_output(rng: &mut SeededRng, workspace: &Workspace) -> Option<String> {
     let outputs: Vec<_> = workspace.outputs().into_iter().collect();
-    let (path, text) = (!outputs.is_empty()).then(|| &outputs[random_index(rng, &outputs)])?;
+    let (path, _) = (!outputs.is_empty()).then(|| &outputs[random_index(rng, &outputs)])?;
     if rng.percent_chance(70) {
         fs::remove_file(workspace.project_dir().join(path)).unwrap();
         Some(format!("delete {path}"))
     } else {
-        fs::write(workspace.project_dir().join(path), "?".repeat(text.len())).unwrap();
-        Some(format!("overwrite {path}"))
+        // Any other contents would count as the user's edit, and stop the run.
+        fs::write(workspace.project_dir().join(path), "").unwrap();
+        Some(format!("truncate {path}"))
     }
 }
 

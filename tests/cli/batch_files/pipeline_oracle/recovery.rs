@@ -57,7 +57,9 @@ fn check_recovery(rng: &mut SeededRng, workspace: &Workspace, project: &Project)
         env.write("control/go", "");
     }
     let mut command = env.titan_command("resume --recover");
-    let mut titan = TestProcess::spawn(command.env("RATE", project.variable("RATE").to_string()));
+    let mut titan = TestProcess::spawn(
+        command.current_dir(workspace.project_dir()).env("RATE", project.variable("RATE").to_string()),
+    );
     if keeps_tasks_running {
         titan.wait_for_stderr("resuming batch");
         wait_for_status(env, "a task runs", |status| status["running"] != 0 || status["state"] != "RUNNING");

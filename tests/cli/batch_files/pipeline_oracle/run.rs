@@ -115,6 +115,7 @@ impl Workspace {
     pub(super) fn rerun(&self, project: &Project, rerun: Rerun) -> BatchRun {
         let continue_with = |args: &str, first: ProcessOutput| {
             let mut command = self.env.titan_command(args);
+            command.current_dir(self.project_dir());
             let output = TestProcess::spawn(command.env("RATE", project.variable("RATE").to_string())).wait();
             ProcessOutput { stderr: format!("{}$ titan {args}\n{}", first.stderr, output.stderr), ..output }
         };

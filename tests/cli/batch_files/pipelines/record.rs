@@ -83,8 +83,9 @@ fn concurrent_runs_both_record_their_results() {
     let job = |name: &str, other: &str| {
         format!("name = '{name}' | shell = 'cd; echo {name}; touch {name}; until test -e {other}; do sleep 0.05; done'")
     };
-    let env = project("", &[&job("a", "b"), &job("b", "a")]);
-    let runs = ["a", "b"].map(|job| TestProcess::spawn(&mut env.titan_command(&format!("batch b.toml --only {job}"))));
+    let env = project("vars = { run = '' }", &[&job("a", "b"), &job("b", "a")]);
+    let runs = ["a", "b"]
+        .map(|job| TestProcess::spawn(&mut env.titan_command(&format!("batch b.toml --only {job} --set run={job}"))));
     assert_eq!(runs.map(|process| process.wait().assert_exit_code(0).stdout_text()), ["a\n", "b\n"]);
     assert_eq!(printed(&env, "--reuse"), "");
 }
@@ -106,7 +107,7 @@ fn cached_hash_does_not_hide_an_edit_that_keeps_size_and_time() {
     let env = completed_project();
     assert_eq!([printed(&env, "--reuse"), printed(&env, "--reuse")], ["", ""]);
     sh(&env, "cp -p result saved; echo 2 > result; touch -r saved result");
-    assert_eq!(printed(&env, "--reuse"), "costly");
+    env.run_titan("batch b.toml --reuse").assert_exit_code(2).assert_stderr_contains("--force costly");
 }
 
 #[test]

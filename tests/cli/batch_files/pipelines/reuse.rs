@@ -67,7 +67,7 @@ fn under_sync_only_outputs_and_the_batch_file_do_not_count() {
     env.write("b.toml", env.read_text("b.toml").replace("red", "blue"));
     assert_eq!(printed(&env, "--reuse"), "blue");
     env.write("plot", "edited");
-    assert_eq!(printed(&env, "--reuse"), "blue");
+    assert_eq!(printed(&env, "--force plot"), "blue");
     env.write("module.py", "");
     assert_eq!(predictions(&env, "")[0], "train: will run: module.py is new");
     assert_eq!(printed(&env, "--reuse"), "blue,train");

@@ -10,7 +10,7 @@ use titan_random::SeededRng;
 
 use super::generator::generate_task;
 use super::{
-    ControlRequest, FaultTarget, JobKind, JobPlan, PlannedChangeKind, ScheduleStep, SimFault, SimScenario, UserCommand,
+    ControlRequest, FaultTarget, JobPlan, PlannedChangeKind, ScheduleStep, SimFault, SimScenario, UserCommand,
 };
 
 /// The scenarios of this seed and all higher ones fan out.
@@ -67,7 +67,6 @@ impl SimScenario {
             let upstream = &mut self.jobs[index - 1];
             if !upstream.files.has_output_file() && (index == FAN_OUT_JOB || rng.percent_chance(60)) {
                 upstream.files.declares_output = true;
-                upstream.kind = JobKind::Idempotent;
             }
             let takes_outputs = upstream.files.declares_output && (index == JOIN_JOB || rng.percent_chance(30));
             let job = &mut self.jobs[index];

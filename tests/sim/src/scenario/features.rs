@@ -76,7 +76,7 @@ impl JobPlan {
         }
         let [has_input, declares_output, syncs_project] = [30, 35, 20].map(|percent| rng.percent_chance(percent));
         self.files = FilePlan { has_input, declares_output, syncs_project, input_job };
-        if declares_output {
+        if declares_output && rng.percent_chance(40) {
             self.kind = JobKind::Idempotent;
         }
         if rng.percent_chance(30) {

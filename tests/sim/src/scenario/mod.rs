@@ -141,7 +141,7 @@ pub(crate) enum JobKind {
     /// Attempts of a task must never overlap.
     #[default]
     SideEffects,
-    /// Attempts of a task may overlap, because the user has allowed that or has declared the task's outputs.
+    /// Attempts of a task may overlap, because the user has allowed that.
     Idempotent,
     Service,
 }

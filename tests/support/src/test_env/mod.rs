@@ -41,6 +41,8 @@ pub use process::{ProcessOutput, TestProcess};
 
 /// Default timeout for conditions that are normally met almost immediately.
 pub const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
+/// The files in the directory of batches that belong to no batch.
+const STORE_FILES: [&str; 3] = [".lock", ".start-lock", ".spared"];
 
 /// The value of `$COLUMNS` in tests, which sets the width at which titan wraps text.
 pub const TERMINAL_COLUMNS: &str = "100";
@@ -245,7 +247,8 @@ impl TestEnv {
             entries.map(|entry| entry.file_name().to_string_lossy().into_owned()).collect()
         };
         let root = self.root.path();
-        let batch_ids = file_names(&self.batches_dir()).into_iter().filter(|name| name != ".lock" && name != ".spared");
+        let batch_ids =
+            file_names(&self.batches_dir()).into_iter().filter(|name| !STORE_FILES.contains(&name.as_str()));
         let mut files: Vec<String> =
             batch_ids.flat_map(|batch_id| batch_leftovers(&self.batches_dir().join(batch_id))).collect();
         // Titan's temporary output files have `.titan-` in their names.

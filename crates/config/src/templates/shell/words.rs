@@ -205,6 +205,12 @@ mod tests {
     use super::*;
 
     #[test]
+    fn appended_paths_are_those_named_nowhere_else() {
+        let script = b"a >> one; b 2>>'two 2' >> ./three; sort three; c > four; d >> four; e >> *.log; echo '>> five'";
+        assert_eq!(appended_paths(script), [&b"one"[..], b"two 2"]);
+    }
+
+    #[test]
     fn finds_files_that_are_read_but_not_those_that_are_written() {
         let script = "# it's notes\n./run --config=a.yml 'b c'.txt < in/*.csv >out 2>> log; ! echo $((2 * 3))\n\
                       python -c \"open('d.txt')\"; cd sub && . \"$PWD/env.sh\"";

@@ -318,6 +318,24 @@ fn stateful_service_is_not_restarted_after_losing_data() {
 }
 
 #[test]
+fn service_with_undeclared_state_fails_once_tasks_have_used_it_through_another_service() {
+    let settings = ServiceSpec { min_ready: 1, state: crate::ServiceState::Undeclared, ..ServiceSpec::default() };
+    let db = JobSpec { service: Some(settings), retries: 5, ..service("db", ReplicaCount(1)) };
+    let api = JobSpec { dependencies: vec![after_job(JOB_0)], ..service("api", ReplicaCount(1)) };
+    for is_used in [false, true] {
+        let mut harness = ManagerHarness::new();
+        harness.join(WORKER_1, SlotCount(1)).submit_all(vec![db.clone(), api.clone(), client_job(TaskCount(2), JOB_1)]);
+        harness.mark_ready(WORKER_1, attempt(1), Port(1));
+        if is_used {
+            harness.mark_ready(WORKER_1, attempt(2), Port(2)).complete(WORKER_1, attempt(3));
+        }
+        harness.fail(WORKER_1, attempt(1), "exit 1");
+        let reason = harness.manager.service_failure_reason(JOB_0).unwrap();
+        assert_eq!(reason.contains("stateful = true") && reason.contains("stateful = false"), is_used, "{reason}");
+    }
+}
+
+#[test]
 fn service_restarts_when_referenced_endpoint_changes() {
     // The replica of `api` receives the address of `db` at startup.
     let settings = ServiceSpec { min_ready: 1, referenced_services: vec![JOB_0], ..ServiceSpec::default() };

@@ -195,7 +195,7 @@ impl ServiceTable {
 
     /// Returns true if a replica has been ready under this manager or an earlier one.
     pub(crate) fn has_been_ready(&self, replica: TaskId) -> bool {
-        self.services.get(&replica.job).is_some_and(|service| service.last_endpoints.contains_key(&replica.index))
+        self.services.get(&replica.job).is_some_and(|service| service.ready_since.contains_key(&replica.index))
     }
 
     /// Returns true if enough replicas of a service are ready.

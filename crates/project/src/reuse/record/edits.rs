@@ -48,7 +48,8 @@ impl Record {
         self.written.get(&edit.path).is_some_and(|file| file.has_version(edit.blob))
     }
 
-    /// Fails if a job of `batch` declares one of the `edits` as an output, unless `--force` names the job.
+    /// Fails if a job of `batch` declares one of the `edits` as an output, unless `--force` names the job or its
+    /// outputs are temporary.
     ///
     /// Whether a job replaces a file that it does not declare is unknown, so a backup has to do for those.
     pub fn check_edits(&self, batch: &Batch, edits: &[EditedOutput]) -> Result<(), EditedOutputsError> {
@@ -58,7 +59,8 @@ impl Record {
         if edited_paths.is_empty() {
             return Ok(());
         }
-        for job in batch.jobs.iter().filter(|job| job.reuse != ReusePolicy::Forced && !job.outputs.is_empty()) {
+        let may_replace_edits = |job: &Job| job.reuse == ReusePolicy::Forced || job.temporary_for.is_some();
+        for job in batch.jobs.iter().filter(|job| !job.outputs.is_empty() && !may_replace_edits(job)) {
             let paths = replaced_paths(job, &edited_paths, &batch.root);
             if !paths.is_empty() {
                 return Err(EditedOutputsError { job: job.name.clone(), paths });
