@@ -155,6 +155,17 @@ fn undeclared_files_are_reported_as_deleted_with_pod() {
 }
 
 #[test]
+fn files_of_a_task_without_outputs_outlive_its_pod() {
+    let Some(k8s) = KubernetesEnv::start() else { return };
+    let output = k8s.run_titan(&["map", &kubernetes_arg(""), "-s", "echo {} > model", ":::", "weights"]);
+    output.assert_exit_code(0).assert_stderr_contains("titan fetch").assert_stderr_excludes("did not download");
+    k8s.wait_for_no_pods();
+    assert!(!k8s.env.path("model").exists());
+    k8s.run_titan(&["fetch", "map"]).assert_exit_code(0);
+    assert_eq!(k8s.env.run_sh("cat ./*-1/model").stdout_text(), "weights\n");
+}
+
+#[test]
 fn pods_are_created_on_demand_and_deleted_when_idle() {
     let Some(k8s) = KubernetesEnv::start() else { return };
     let settings = format!("{{ image = '{}', namespace = 'ml', cpus = 2, pods = 5 }}", KubernetesCluster::IMAGE);
@@ -239,8 +250,11 @@ fn checkpoint_is_saved_when_pod_is_deleted() {
         "until test -e /tmp/started; do sleep 0.05; done",
     ]);
     k8s.cluster.kubectl(&["delete", "pod", "--namespace=ml", &pod]);
-    assert_eq!(process.wait().assert_exit_code(0).assert_stderr_excludes("titan fetch").stdout_text(), "saved\n");
+    assert_eq!(process.wait().assert_exit_code(0).stdout_text(), "saved\n");
     k8s.wait_for_no_pods();
+    // The task declares no outputs, so its final state is kept.
+    k8s.run_titan(&["fetch", "map"]);
+    assert_eq!(k8s.env.run_sh("cat ./*-1/state").stdout_text(), "saved\n");
 }
 
 #[test]

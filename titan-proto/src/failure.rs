@@ -10,6 +10,10 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize, Serializer};
 
+/// Why a service fails whose batch file does not say whether it is stateful. Its dependents repeat this reason.
+pub const UNDECLARED_STATE_REASON: &str = "the service would restart without any data that tasks have stored in it; \
+    set stateful = true to rerun those tasks after a loss, or stateful = false if a restart is harmless";
+
 /// The kinds of failure that Titan treats differently.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum FailureKind {
@@ -29,6 +33,8 @@ pub enum FailureKind {
     InputCollision,
     /// The task did not write a declared output.
     MissingOutput,
+    /// See [`UNDECLARED_STATE_REASON`].
+    UndeclaredServiceState,
     /// The task failed in the batch that this one continues.
     Inherited,
     /// Any other failure, such as a nonzero exit code.
@@ -55,7 +61,9 @@ impl FailureReason {
     pub fn decode(message: &str) -> Self {
         let is_service_too_large =
             message.starts_with("service ") && message.contains(" failed permanently: no host meets ");
-        let kind = if message.starts_with("timed out") {
+        let kind = if message.ends_with(UNDECLARED_STATE_REASON) {
+            FailureKind::UndeclaredServiceState
+        } else if message.starts_with("timed out") {
             FailureKind::TimedOut
         } else if message.starts_with("killed: memory limit exceeded") {
             FailureKind::MemoryLimitExceeded

@@ -122,7 +122,10 @@ pub fn plan(
     frontend: &dyn Frontend,
 ) -> Result<Plan, Error> {
     let store = BatchStore::locate(options.batch_dir)?;
-    let record = records::open_for_run(batch, &store, frontend);
+    let record = records::open_for_start(&mut batch.clone(), &store, frontend).unwrap_or_else(|error| {
+        frontend.warn(&format!("warning: a real run would stop, because {}", error.problem));
+        records::open_for_run(batch, &store, frontend)
+    });
     let directory = store.create_for_dry_run(RandomState::new().hash_one(now_ms()))?;
     let options = EngineOptions { record, ..EngineOptions::default() };
     let prepared = PreparedBatch::new(batch, &directory, RecoveredState::default(), options)?;

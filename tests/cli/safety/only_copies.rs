@@ -80,11 +80,12 @@ fn appending_to_a_declared_output_keeps_its_rows() {
     for command in [
         "map --cluster c.toml -o rows.csv -s 'echo {} >> rows.csv' ::: remote",
         "map --local -o rows.csv -s 'echo {} >>./rows.csv' ::: local",
+        "map -o rows.csv -s 'test -e rows.csv || echo head > rows.csv; echo {} | tee -a rows.csv' ::: tee",
         "batch --cluster c.toml b.toml",
     ] {
         env.run_sh(&format!("$titan {command}")).assert_exit_code(0);
     }
-    assert_eq!(env.read_text("rows.csv"), "old\nremote\nlocal\njob\n");
+    assert_eq!(env.read_text("rows.csv"), "old\nremote\nlocal\ntee\njob\n");
     env.run_sh("$titan map -o rows.csv -s 'echo head > rows.csv; echo {} >> rows.csv' ::: a").assert_exit_code(0);
     assert_eq!(env.read_text("rows.csv"), "head\na\n");
     env.run_sh("$titan map -o new.csv -s 'echo {} >> new.csv' ::: a").assert_exit_code(0);
@@ -113,6 +114,7 @@ fn edited_output_stops_the_batch_unless_its_job_is_forced() {
         let output = env.run_titan(&format!("batch b.toml {options}")).assert_exit_code(2);
         output.assert_stderr_contains("labels.txt").assert_stderr_contains("--force label");
     }
+    env.run_titan("batch b.toml --reuse --dry-run").assert_exit_code(0).assert_stderr_contains("a real run would stop");
     assert_eq!([env.read_text("labels.txt"), env.read_text("starts")], ["a week of corrections\n", "\n"]);
 
     env.run_titan("batch b.toml --force label").assert_exit_code(0);
@@ -127,6 +129,17 @@ fn touching_restoring_or_deleting_an_output_is_not_an_edit() {
     for change in ["true", "true", "touch labels.txt", "echo draft > labels.txt", "rm labels.txt"] {
         env.run_sh(&format!("{change}; $titan batch b.toml")).assert_exit_code(0);
         assert!(!latest_batch_dir(&env).join("replaced").exists(), "{change}");
+    }
+}
+
+#[test]
+fn change_by_a_later_task_is_not_an_edit() {
+    let env = TestEnv::new();
+    let fix_job = "[[job]]\nname = 'fix'\nafter = ['label']\nshell = 'sed -i s/draft/final/ labels.txt'\n";
+    write_batch_file(&env, &format!("{LABEL_JOB}outputs = ['labels.txt']\n{fix_job}"));
+    for _ in 0..3 {
+        env.run_titan("batch b.toml").assert_exit_code(0);
+        assert_eq!(env.read_text("labels.txt"), "final\n");
     }
 }
 

@@ -3,11 +3,13 @@
 use std::fs;
 
 use titan_tests::test_env::batches::{kill_titan, latest_batch_dir, latest_batch_id, spawn_titan};
-use titan_tests::test_env::shell_hosts::wait_for_task_counts;
+use titan_tests::test_env::shell_hosts::{wait_for_status, wait_for_task_counts};
 use titan_tests::test_env::{TestEnv, TestProcess, WAIT_TIMEOUT};
 use titan_tests::testbed::{Signal, wait_until};
 
 use super::{env_with_hosts, write_batch_file};
+
+const IDLE_SERVICE: &str = "[[service]]\nname = 'db'\nshell = 'exec sleep 1000'\n";
 
 fn count_starts(env: &TestEnv) -> usize {
     fs::read_to_string(env.path("starts")).unwrap_or_default().lines().count()
@@ -187,29 +189,48 @@ fn used_service_does_not_restart_empty() {
     write_batch_file(&env, &crashing_service_file("workdir = '...'"));
     let output = env.run_titan("batch b.toml").assert_exit_code(1);
     output.assert_stderr_contains("stateful = true").assert_stderr_contains("stateful = false");
-    assert_eq!(output.stdout_text(), "");
+    assert_eq!(output.assert_stderr_excludes("titan resume").stdout_text(), "");
     // Only `stateful = true` would run `load` again.
     assert_eq!(env.run_titan("resume --retry-failed").assert_exit_code(1).stdout_text(), "");
     assert_eq!(count_starts(&env), 1);
 }
 
 #[test]
-fn used_service_does_not_restart_empty_after_an_interruption() {
+fn resume_restarts_a_service_unless_jobs_may_pass_data_through_it() {
+    // `count` waits for `load` in both cases.
+    for (load_dependencies, exit_code, expected_starts) in [("[]", 0, 2), ("['db']", 1, 1)] {
+        let env = TestEnv::new();
+        let script = format!("echo >> {{here}}/starts; test {{n}} = 1 || {}", env.blocking_script());
+        let jobs = format!(
+            "[[job]]\nname = 'load'\nafter = {load_dependencies}\nshell = 'true'\n\
+             [[job]]\nname = 'count'\nafter = ['load', 'db']\narray = {{ n = [1, 2] }}\nshell = '{script}'\n"
+        );
+        write_batch_file(&env, &format!("{IDLE_SERVICE}{jobs}"));
+        let mut titan = spawn_titan(&env, "$titan batch -j1 b.toml");
+        wait_until(WAIT_TIMEOUT, "the last task has started", || count_starts(&env) == 2);
+        wait_for_status(&env, "the others have completed", |status| status["tasks"]["completed"] == 2);
+        titan.send_signal(Signal::INT);
+        titan.wait().assert_exit_code(130);
+        env.unblock_tasks();
+        env.run_titan("resume").assert_exit_code(exit_code);
+        assert_eq!(count_starts(&env) - 1, expected_starts);
+    }
+}
+
+#[test]
+fn reuse_does_not_skip_tasks_that_may_pass_data_through_a_service() {
     let env = TestEnv::new();
-    let script = format!("echo >> {{here}}/starts; {}", env.blocking_script());
-    let service = "[[service]]\nname = 'db'\nshell = 'exec sleep 1000'\n";
-    let jobs = format!(
-        "[[job]]\nname = 'load'\nafter = ['db']\nshell = 'true'\n\
-         [[job]]\nname = 'count'\nafter = ['load', 'db']\nshell = '{script}'\n"
-    );
-    write_batch_file(&env, &format!("{service}{jobs}"));
-    let mut titan = spawn_titan(&env, "$titan batch b.toml");
-    wait_until(WAIT_TIMEOUT, "the last task has started", || count_starts(&env) == 1);
-    titan.send_signal(Signal::INT);
-    titan.wait().assert_exit_code(130);
-    env.unblock_tasks();
-    env.run_titan("resume").assert_exit_code(1).assert_stderr_contains("stateful = false");
-    assert_eq!(count_starts(&env), 1);
+    let run = |service_keys: &str, report_script: &str| {
+        let jobs = format!(
+            "[[job]]\nname = 'load'\nafter = ['db']\nshell = 'echo load'\n\
+             [[job]]\nname = 'report'\nafter = ['load', 'db']\nshell = '{report_script}'\n"
+        );
+        write_batch_file(&env, &format!("{IDLE_SERVICE}{service_keys}\n{jobs}"));
+        env.run_titan("batch --reuse b.toml").assert_exit_code(0)
+    };
+    run("", "echo first");
+    assert_eq!(run("", "echo second").assert_stderr_contains("stateful = false").stdout_text(), "load\nsecond\n");
+    assert_eq!(run("stateful = false", "echo third").stdout_text(), "third\n");
 }
 
 #[test]

@@ -111,6 +111,10 @@ impl FinalReport<'_> {
             FailureKind::OutputCollision => {
                 NextStep::NewBatch("give each task its own output with a placeholder, and start a new batch".to_owned())
             }
+            FailureKind::UndeclaredServiceState => NextStep::NewBatch(
+                "set stateful for the service, and run the file again; --reuse skips the completed tasks if it is false"
+                    .to_owned(),
+            ),
             FailureKind::InputCollision => NextStep::NewBatch(
                 "give each input its own path in the task directory, and start a new batch".to_owned(),
             ),

@@ -52,9 +52,13 @@ pub(super) fn reopen_tasks_and_services(
             directory.reopen_task(recovered, task);
         }
     };
+    let passing_services = batch.services_that_may_pass_data();
     for (task, state) in stopped_replicas.into_iter().filter(|(task, _)| required_ids.contains(&task.job)) {
         if state == TaskLifecycle::Failed {
             reset_restart_count(directory, recovered, task);
+        }
+        if !passing_services.contains(&task.job) {
+            recovered.forget_readiness(task);
         }
         directory.reopen_task(recovered, task);
     }

@@ -391,6 +391,13 @@ impl RecoveredState {
         self.plan_hash
     }
 
+    /// Makes the next manager treat a stopped replica as one that has never been ready, and so has no data to lose.
+    pub fn forget_readiness(&mut self, replica: TaskId) {
+        if let Some(service) = self.schedule.services.get_mut(&replica.job) {
+            service.ready_since.remove(&replica.index);
+        }
+    }
+
     /// Prepares the state for the next manager by reopening CANCELLED tasks, and also FAILED tasks if
     /// `should_retry_failed` is set. Returns the tasks that will run again.
     pub fn prepare_resume(&mut self, should_retry_failed: bool) -> Vec<TaskId> {

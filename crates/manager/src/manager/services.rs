@@ -6,6 +6,7 @@
 
 use std::collections::BTreeSet;
 
+use titan_proto::failure::UNDECLARED_STATE_REASON;
 use titan_proto::id::{AttemptId, JobId, TaskId};
 use titan_proto::message::ToAgent;
 use titan_proto::service::ServiceEndpoint;
@@ -25,9 +26,6 @@ pub(super) const OUTPUTS_LOST_REASON: &str =
 /// Failure reason for a replica of a stateful service that exited after tasks had used it.
 const DATA_LOST_REASON: &str =
     "the service lost the data that tasks had stored in it; resuming with --retry-failed reruns those tasks";
-/// The same for a service whose batch file does not say whether it is stateful.
-const DATA_MAY_BE_LOST_REASON: &str = "the service would restart without any data that tasks have stored in it; set \
-    stateful = true to rerun those tasks after a loss, or stateful = false if a restart is harmless";
 
 impl Manager {
     /// Returns true if all services that a job depends on are reachable, and none is moving off a draining host.
@@ -272,7 +270,7 @@ impl Manager {
         let reason = match self.jobs.service_state(replica.job) {
             ServiceState::Stateful => DATA_LOST_REASON,
             // The completed tasks may be reused ones, which have never seen this replica.
-            ServiceState::Undeclared if self.services.has_been_ready(replica) => DATA_MAY_BE_LOST_REASON,
+            ServiceState::Undeclared if self.services.has_been_ready(replica) => UNDECLARED_STATE_REASON,
             ServiceState::Undeclared | ServiceState::Stateless => return None,
         };
         (!self.services.is_retired(replica.job) && self.jobs.was_service_used(replica.job)).then_some(reason)

@@ -24,7 +24,9 @@ const CREDENTIAL_PATTERNS: &[&str] = &[
     "!.env*.template",
     "!.env*.dist",
     // Shell histories.
-    ".*_history",
+    ".*sh_history",
+    ".*sql_history",
+    ".python_history",
     ".history",
     ".histfile",
     ".zhistory",
@@ -155,7 +157,8 @@ mod tests {
         for name in [".env", "a/.env.local", ".bash_history", "a/.aws/credentials", ".kube/config", ".gnupg/a/b.key"] {
             assert!(is_refused(name, "x"), "{name}");
         }
-        for name in [".env.example", ".env/bin/tool", "a.env.py", "credentials", "config", "loss_history", ".Rhistory"]
+        for name in
+            [".env.example", ".env/bin/tool", "a.env.py", "credentials", "config", ".price_history", ".Rhistory"]
         {
             assert!(!is_refused(name, "x"), "{name}");
         }

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use titan_manager::journal::{BatchKey, PartList, SignaturePart, StoredSignature, TaskIdentity};
 use titan_proto::id::JobId;
-use titan_spec::batch::{Batch, BatchKind, ReusePolicy};
+use titan_spec::batch::{Batch, BatchKind, Job, ReusePolicy};
 
 use super::reason::{RerunReason, compare_parts};
 use super::record::{NotReusable, Record, RecordedResult, RecordedSignature, RecordedTask};
@@ -39,7 +39,8 @@ pub(super) struct ResultIndex {
 #[derive(Debug)]
 struct CurrentJob {
     name: String,
-    policy: ReusePolicy,
+    /// Why the job always runs, if it does.
+    rerun_reason: Option<RerunReason>,
     is_synced: bool,
     is_temporary: bool,
 }
@@ -77,10 +78,18 @@ impl ResultIndex {
         let omitted_jobs = if let BatchKind::File(file) = &batch.kind { &file.omitted_jobs[..] } else { &[] };
         let names: BTreeSet<&String> = batch.jobs.iter().map(|job| &job.name).chain(omitted_jobs).collect();
         let former_jobs = record.jobs.keys().enumerate().filter(|(_, name)| !names.contains(name));
-        let jobs = batch.jobs.iter();
-        let jobs = jobs.map(|job| CurrentJob {
+        let passing_services = batch.services_that_may_pass_data();
+        let rerun_reason = |job: &Job| match job.reuse {
+            ReusePolicy::Never => Some(RerunReason::NeverReused),
+            ReusePolicy::Forced => Some(RerunReason::Forced),
+            ReusePolicy::Allowed => {
+                let service = *batch.services_used_by(job).intersection(&passing_services).next()?;
+                Some(RerunReason::ServiceData(batch.jobs[service.0 as usize].name.clone()))
+            }
+        };
+        let jobs = batch.jobs.iter().map(|job| CurrentJob {
             name: job.name.clone(),
-            policy: job.reuse,
+            rerun_reason: rerun_reason(job),
             is_synced: job.sync.is_some(),
             is_temporary: job.temporary_for.is_some(),
         });
@@ -100,16 +109,10 @@ impl ResultIndex {
     /// Fails if the job always runs.
     pub(super) fn query<'a>(&'a self, job: JobId, signature: &'a TaskSignature) -> Result<Query<'a>, RerunReason> {
         let job = &self.jobs[job.0 as usize];
-        match job.policy {
-            ReusePolicy::Never => Err(RerunReason::NeverReused),
-            ReusePolicy::Forced => Err(RerunReason::Forced),
-            ReusePolicy::Allowed => Ok(Query {
-                job,
-                signature,
-                stored: signature.to_stored(),
-                named_files: signature.named_files.to_parts(),
-            }),
+        if let Some(reason) = &job.rerun_reason {
+            return Err(reason.clone());
         }
+        Ok(Query { job, signature, stored: signature.to_stored(), named_files: signature.named_files.to_parts() })
     }
 
     fn task(&self, (job_index, index): ResultId) -> &RecordedTask {

@@ -20,6 +20,8 @@ pub enum RerunReason {
     NeverReused,
     #[error("it is a service, or uses one that has state or inputs")]
     Service,
+    #[error("tasks may pass data through the service '{0}', which does not set stateful = false")]
+    ServiceData(String),
     #[error("it did not complete last time")]
     Unsuccessful,
     #[error("the resumed batch needs its outputs again")]

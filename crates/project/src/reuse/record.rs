@@ -156,6 +156,11 @@ impl RecordedTask {
     fn is_result_without_files(&self) -> bool {
         self.result.as_ref().is_ok_and(|result| result.files.is_empty())
     }
+
+    /// Returns true if the task may have changed files of the project that are not among its outputs.
+    fn may_have_edited_files(&self) -> bool {
+        self.is_result_without_files() || matches!(self.result, Err(NotReusable::ChangedWhileRunning(_)))
+    }
 }
 
 impl WrittenFile {

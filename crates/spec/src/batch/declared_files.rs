@@ -33,7 +33,7 @@ impl Job {
         self.outputs.iter().flat_map(|output| output.outputs(values, number, &self.project_dir)).flatten().collect()
     }
 
-    /// Returns an optional input for each file among a task's `outputs` that its script names only after `>>`. Without
+    /// Returns an optional input for each file among a task's `outputs` that its script appends to. Without
     /// the local file, the task would replace its contents instead of adding to them.
     pub fn appended_inputs(&self, values: &[Vec<u8>], number: u64, outputs: &[DeclaredOutput]) -> Vec<DeclaredInput> {
         if outputs.is_empty() || !self.is_command() {
@@ -42,7 +42,8 @@ impl Job {
         let args = expand_command(&self.run, self.interpreter.as_ref(), values, number);
         let args: Vec<Vec<u8>> = args.into_iter().map(|arg| arg.text).collect();
         let script = if let RunSpec::Shell(_) = self.run { args.last().map(Vec::as_slice) } else { script_of(&args) };
-        let Some(script) = script.filter(|script| script.windows(2).any(|pair| pair == b">>")) else {
+        let may_append = |script: &&[u8]| script.windows(2).any(|pair| pair == b">>" || pair == b"-a");
+        let Some(script) = script.filter(may_append) else {
             return Vec::new();
         };
         let variable = |name: &[u8]| {

@@ -119,6 +119,31 @@ impl Batch {
         }
         services
     }
+
+    /// Returns the services without a value for `stateful` through which tasks may pass data: to a job that waits for
+    /// them, or to the service's own outputs. Other tasks run in any order, so none can rely on another's data.
+    pub fn services_that_may_pass_data(&self) -> BTreeSet<JobId> {
+        let is_undeclared = |id: &JobId| {
+            self.jobs[id.0 as usize].service.as_ref().is_some_and(|service| service.state == ServiceState::Undeclared)
+        };
+        let mut passing_services = BTreeSet::new();
+        // For each job, the services that it or its predecessors use. A job depends only on earlier jobs.
+        let mut used_so_far: Vec<BTreeSet<JobId>> = Vec::new();
+        for job in &self.jobs {
+            let predecessors = job.dependencies.iter().map(|dependency| &used_so_far[dependency.job.0 as usize]);
+            let mut used: BTreeSet<JobId> = predecessors.flatten().copied().collect();
+            if job.service.is_none() {
+                for service in self.services_used_by(job).into_iter().filter(is_undeclared) {
+                    let is_new = used.insert(service);
+                    if !is_new || self.jobs[service.0 as usize].has_output_files() {
+                        passing_services.insert(service);
+                    }
+                }
+            }
+            used_so_far.push(used);
+        }
+        passing_services
+    }
 }
 
 impl ProbeSpec {

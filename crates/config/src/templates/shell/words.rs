@@ -25,14 +25,21 @@ pub fn named_paths(args: &[Vec<u8>]) -> BTreeSet<Vec<u8>> {
     patterns
 }
 
-/// Returns the paths that a script names only after `>>`.
+/// Returns the paths that a script appends to with `>>` or `tee -a`, unless it replaces them with `>` before any other use.
 pub fn appended_paths(script: &[u8]) -> Vec<Vec<u8>> {
     let words = split_with_roles(script, SHELL_OPERATORS);
-    let (appended, others): (BTreeSet<_>, BTreeSet<_>) =
-        words.into_iter().partition(|(role, _)| *role == Role::Appended);
-    let others: BTreeSet<&[u8]> = others.iter().map(|(_, word)| word.trim_prefix(b"./")).collect();
-    let paths = appended.iter().map(|(_, word)| word).filter(|word| !others.contains(word.trim_prefix(b"./")));
-    paths.filter(|word| !has_glob(word)).map(|word| unescape_glob(word)).collect()
+    let mut first_roles = BTreeMap::new();
+    let mut paths = BTreeSet::new();
+    for (index, (role, word)) in words.iter().enumerate() {
+        let path = word.trim_prefix(b"./");
+        let is_replaced_first = *first_roles.entry(path).or_insert(*role) == Role::Replaced;
+        let follows_tee =
+            matches!(&words[..index], [.., (_, program), (_, option)] if program == b"tee" && option == b"-a");
+        if (*role == Role::Appended || follows_tee) && !is_replaced_first && !has_glob(path) {
+            paths.insert(unescape_glob(path));
+        }
+    }
+    paths.into_iter().collect()
 }
 
 /// Returns the script in a command such as `bash -e -c SCRIPT`.
@@ -149,7 +156,7 @@ fn remove_star_operators(mut script: Vec<u8>) -> Vec<u8> {
 }
 
 /// What a script does with a word.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, PartialEq, Eq)]
 enum Role {
     Argument,
     /// The word follows `>`.
@@ -205,9 +212,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn appended_paths_are_those_named_nowhere_else() {
-        let script = b"a >> one; b 2>>'two 2' >> ./three; sort three; c > four; d >> four; e >> *.log; echo '>> five'";
-        assert_eq!(appended_paths(script), [&b"one"[..], b"two 2"]);
+    fn appended_paths_are_those_that_are_not_replaced_first() {
+        let appended = "a >> 1; b 2>>'2 x' >> ./3; sort 3; [ -f 4 ] || c > 4; d >> 4; e | tee -a 5";
+        let others = "f > ./6; g >> 6; h >> *.log; echo '>> 7' | tee 8";
+        let paths = appended_paths(format!("{appended}; {others}").as_bytes());
+        assert_eq!(paths, [&b"1"[..], b"2 x", b"3", b"4", b"5"]);
     }
 
     #[test]

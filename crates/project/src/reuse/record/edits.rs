@@ -18,18 +18,20 @@ use crate::files::listing::{FileStamp, mtime_ns};
 use crate::files::output_catalog::project_path;
 
 #[derive(Debug, thiserror::Error)]
-#[error("job '{job}' would replace outputs that were edited after Titan wrote them: {}", format_path_list(paths))]
+#[error("tasks would replace outputs that were edited after Titan wrote them: {}", format_path_list(paths))]
 pub struct EditedOutputsError {
-    job: String,
+    jobs: Vec<String>,
     paths: Vec<Vec<u8>>,
 }
 
 impl Diagnostic for EditedOutputsError {
     fn hint(&self) -> Option<String> {
+        let options: Vec<String> =
+            self.jobs.iter().map(|job| format!("--force {}", quote_for_message(job.as_bytes()))).collect();
         Some(format!(
-            "to replace them and keep a backup, add --force {}; or move them away; or use them as they are, and run \
+            "to replace them and keep a backup, add {}; or move them away; or use them as they are, and run \
              the later jobs with --only",
-            quote_for_message(self.job.as_bytes())
+            options.join(" ")
         ))
     }
 }
@@ -59,20 +61,22 @@ impl Record {
         if edited_paths.is_empty() {
             return Ok(());
         }
+        let mut error = EditedOutputsError { jobs: Vec::new(), paths: Vec::new() };
         let may_replace_edits = |job: &Job| job.reuse == ReusePolicy::Forced || job.temporary_for.is_some();
         for job in batch.jobs.iter().filter(|job| !job.outputs.is_empty() && !may_replace_edits(job)) {
             let paths = replaced_paths(job, &edited_paths, &batch.root);
             if !paths.is_empty() {
-                return Err(EditedOutputsError { job: job.name.clone(), paths });
+                error.jobs.push(job.name.clone());
+                error.paths.extend(paths);
             }
         }
-        Ok(())
+        if error.jobs.is_empty() { Ok(()) } else { Err(error) }
     }
 
     /// Returns true if the file changed during a run with a task that declares no outputs, and so may have edited it.
     fn may_be_edit_of_task(&self, root: &Path, path: &[u8]) -> bool {
         let Ok(metadata) = root.join(path_from_bytes(path)).symlink_metadata() else { return false };
-        let mut tasks = self.jobs.values().flat_map(|job| &job.tasks).filter(|task| task.is_result_without_files());
+        let mut tasks = self.jobs.values().flat_map(|job| &job.tasks).filter(|task| task.may_have_edited_files());
         tasks.any(|task| (task.run.started_at_ms..=task.recorded_at_ms).contains(&changed_at_ms(&metadata)))
     }
 }
