@@ -130,7 +130,7 @@ fn has_unfinished_batch_expired(batch_dir: &Path, age: Duration) -> bool {
     true
 }
 
-/// Returns true if an unfinished batch is protected, or if a resume may deliver results that nobody has seen.
+/// Returns true if an unfinished batch is protected, or if a resume may deliver results that the user has not seen.
 fn holds_only_copy(batch_dir: &Path) -> bool {
     let has_unseen_results = |recovered: RecoveredState| {
         let has_completed = |outcome: &TaskOutcome| outcome.state == TaskLifecycle::Completed;

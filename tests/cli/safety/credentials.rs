@@ -33,7 +33,7 @@ fn sync_stops_at_credentials() {
 }
 
 #[test]
-fn credentials_are_sent_or_left_out_as_the_user_says() {
+fn credentials_are_sent_or_left_out_on_request() {
     let secret = "TOKEN=canary\n";
     for (preparation, options, expected) in [
         ("true", "--base .env", secret),

@@ -115,9 +115,9 @@ fn run_with_stop_pipe(
                     reporter: attempt.reporter.clone(),
                 };
                 if is_dir_reusable && worker.session.is_reusable() {
-                    workers.put(worker)
+                    workers.put(worker);
                 } else {
-                    workers.stop(worker)
+                    workers.stop(worker);
                 }
                 finished.map(drop)
             }

@@ -31,7 +31,7 @@ pub(super) fn choose(candidates: &[StoredBatch], subject: &str) -> Result<Option
     if let Some(batch) = candidates.iter().find(|batch| is_in_current_dir(batch)) {
         return Ok(Some(batch.clone()));
     }
-    // An unreadable batch may belong to this directory. No command can run its tasks, and the error says why.
+    // An unreadable batch may belong to this directory. No command can run its tasks, and the error explains why.
     if candidates.first().is_none_or(|newest| frontend::working_dir(newest).is_none()) {
         return Ok(candidates.first().cloned());
     }

@@ -115,6 +115,7 @@ impl Batch {
 /// The form in which a batch was submitted, which determines how its tasks are labeled in messages.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
+#[expect(clippy::large_enum_variant, reason = "a batch has only one")]
 pub enum BatchKind {
     /// A single run of a kernel (a computation that is built into Titan), whose tasks contribute to the same outputs.
     Kernel,

@@ -8,7 +8,8 @@ use std::path::Path;
 use titan_config::Diagnostic;
 use titan_config::templates::shell::quote_for_message;
 use titan_config::text::format_path_list;
-use titan_proto::files::BlobId;
+use titan_manager::journal::CommittedContent;
+use titan_proto::files::{BlobId, OutputPattern};
 use titan_spec::batch::{Batch, EditedOutput, Job, ReusePolicy};
 use titan_spec::paths::{DeclaredOutput, path_from_bytes, path_to_bytes};
 
@@ -96,7 +97,7 @@ impl WrittenFile {
         // The output may be a symlink, or may have been written through one.
         let blob = content_at(&path.canonicalize().ok()?).ok()?.blob()?;
         let is_written_symlink =
-            || content_at(path).ok().and_then(|link| link.blob()).is_some_and(|link| self.has_version(link));
+            || content_at(path).ok().and_then(CommittedContent::blob).is_some_and(|link| self.has_version(link));
         (!self.has_version(blob) && !(path.is_symlink() && is_written_symlink())).then_some(blob)
     }
 }
@@ -136,5 +137,5 @@ fn replaced_paths(job: &Job, edited_paths: &BTreeMap<&[u8], &str>, root: &Path) 
 }
 
 fn covers(output: &DeclaredOutput, local_path: &[u8]) -> bool {
-    titan_proto::files::OutputPattern { text: output.local_pattern(), is_glob: true }.covers(local_path)
+    OutputPattern { text: output.local_pattern(), is_glob: true }.covers(local_path)
 }
