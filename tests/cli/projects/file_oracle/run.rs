@@ -47,6 +47,8 @@ impl<'a> ScenarioRun<'a> {
         // `c/sent` becomes a copy of the project without the files that titan should not upload.
         let remove_excluded_files =
             if scenario.is_synced { "git ls-files -zoi --exclude-standard | xargs -0 rm -f" } else { "rm .gitignore" };
+        // With the record of an earlier scenario, the new project's files would count as edited outputs.
+        run_sh_checked(env, "rm -rf ~/.local/state/titan");
         let setup_script = &scenario.setup_script;
         run_sh_checked(
             env,

@@ -71,6 +71,8 @@ impl Record {
                 error.paths.extend(paths);
             }
         }
+        error.paths.sort_unstable();
+        error.paths.dedup();
         if error.jobs.is_empty() { Ok(()) } else { Err(error) }
     }
 
