@@ -120,7 +120,11 @@ pub(crate) fn release(batch_key: u64, attempt: AttemptKey, evictor: &CacheEvicto
     for batch_dir in batch_dirs(batch_key) {
         let attempt_dir = batch_dir.join(attempt.to_string());
         let mut files = Vec::new();
-        walk(&attempt_dir, |rel_path, metadata| files.extend((!metadata.is_dir()).then(|| rel_path.to_vec())));
+        walk(&attempt_dir, |rel_path, metadata| {
+            if !metadata.is_dir() {
+                files.push(rel_path.to_vec());
+            }
+        });
         let expiring_dir = batch_dir.join(EXPIRING_DIR).join(attempt.to_string());
         move_files(&attempt_dir, &expiring_dir, files.iter().map(Vec::as_slice), evictor)?;
         cache::force_remove(&attempt_dir);

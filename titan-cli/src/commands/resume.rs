@@ -144,7 +144,9 @@ fn default_batch(store: &BatchStore, args: &ResumeArgs) -> Result<Option<StoredB
         Err(_) if newest.is_some() => Some(target::list_others(&candidates)),
         _ => None,
     };
-    if let Some(notice) = notice.filter(|_| !args.reporting.quiet) {
+    if let Some(notice) = notice
+        && !args.reporting.quiet
+    {
         print_stderr(&format!("titan: {notice}"));
     }
     // Another project must not change the exit code for a directory whose own batches have finished.

@@ -203,7 +203,9 @@ fn split_with_roles(script: &[u8], separators: &[u8]) -> Vec<(Role, Vec<u8>)> {
             _ => word.push(byte),
         }
     }
-    words.extend((!word.is_empty()).then_some((role, word)));
+    if !word.is_empty() {
+        words.push((role, word));
+    }
     words
 }
 
