@@ -157,12 +157,40 @@ fn undeclared_files_are_reported_as_deleted_with_pod() {
 #[test]
 fn files_of_a_task_without_outputs_outlive_its_pod() {
     let Some(k8s) = KubernetesEnv::start() else { return };
-    let output = k8s.run_titan(&["map", &kubernetes_arg(""), "-s", "echo {} > model", ":::", "weights"]);
-    output.assert_exit_code(0).assert_stderr_contains("titan fetch").assert_stderr_excludes("did not download");
-    k8s.wait_for_no_pods();
-    assert!(!k8s.env.path("model").exists());
-    k8s.run_titan(&["fetch", "map"]).assert_exit_code(0);
-    assert_eq!(k8s.env.run_sh("cat ./*-1/model").stdout_text(), "weights\n");
+    let script = "echo {} > model; mkdir ../logs; seq 100000 > ../logs/steps; ln -s /etc link";
+    for (options, is_model_downloaded) in [(&[][..], false), (&["--sync"], true)] {
+        let output =
+            k8s.run_titan(&[&["map", &kubernetes_arg("")], options, &["-s", script, ":::", "weights"]].concat());
+        output.assert_exit_code(0).assert_stderr_contains("titan fetch").assert_stderr_excludes("did not download");
+        k8s.wait_for_no_pods();
+        assert_eq!(k8s.env.path("model").exists(), is_model_downloaded);
+        k8s.run_titan(&["fetch", "map"]).assert_exit_code(0);
+        let files = k8s.env.run_sh("cd ./*-1; cat model; wc -l < outside/logs/steps; cat link.symlink; rm -r $PWD");
+        assert_eq!(files.stdout_text(), "weights\n100000\n/etc");
+    }
+}
+
+#[test]
+fn files_of_a_persistent_worker_without_outputs_outlive_its_pod() {
+    let Some(k8s) = KubernetesEnv::start() else { return };
+    let run_worker = |start: &str, task: &str| {
+        let script = format!("{start}; while read v; do {task}; echo $TITAN_WORKER; echo 0 >&0; done");
+        let options = ["map", &kubernetes_arg(",pods=1"), "-k", "-j1", "--persistent", "-s"];
+        let output = k8s.run_titan(&[&options[..], &[&script, ":::", "a", "b"]].concat()).assert_exit_code(0);
+        k8s.wait_for_no_pods();
+        k8s.run_titan(&["fetch", "map"]).assert_exit_code(0);
+        output.assert_stderr_excludes("did not download");
+        output
+    };
+    let take_files = |path: &str| k8s.env.run_sh(&format!("cat ./*-[12]/{path}; rm -r ./*-[12]")).stdout_text();
+
+    assert_eq!(run_worker("true", "echo $v > rows").stdout_text(), "1\n1\n");
+    assert_eq!(take_files("rows"), "a\nb\n");
+    for (path, fetched_path) in [("rows", "rows"), ("../rows", "outside/rows")] {
+        let output = run_worker(&format!("exec 7> {path}; trap 'echo end >&7' EXIT"), "echo $v >&7");
+        output.assert_stderr_contains(&format!("restarted, so that its file {path} is not deleted"));
+        assert_eq!(take_files(fetched_path), "a\nend\nb\nend\n");
+    }
 }
 
 #[test]

@@ -14,6 +14,17 @@ pub enum CaptureChannel {
     Entry = 3,
     /// Content of the file that the most recent [`Self::Entry`] describes.
     Content = 4,
+    /// Part of a nested archive, with the files that a pod cannot keep for `titan fetch`. They are not outputs.
+    Kept = 5,
+}
+
+impl CaptureChannel {
+    const ALL: [Self; 5] = [Self::Stdout, Self::Stderr, Self::Entry, Self::Content, Self::Kept];
+
+    /// Returns true if the channel carries files. They follow all of a task's stdout and stderr.
+    pub fn is_for_files(self) -> bool {
+        !matches!(self, Self::Stdout | Self::Stderr)
+    }
 }
 
 /// Length of a record header: one byte for the channel, then the data length as a little-endian `u32`.
@@ -31,8 +42,7 @@ pub fn encode_header(channel: CaptureChannel, length: u32) -> [u8; HEADER_BYTES]
 pub fn parse_header(bytes: [u8; HEADER_BYTES]) -> Option<(CaptureChannel, u32)> {
     let [channel, a, b, c, d] = bytes;
     let length = u32::from_le_bytes([a, b, c, d]);
-    let channels = [CaptureChannel::Stdout, CaptureChannel::Stderr, CaptureChannel::Entry, CaptureChannel::Content];
-    let channel = channels.into_iter().find(|candidate| *candidate as u8 == channel)?;
+    let channel = CaptureChannel::ALL.into_iter().find(|candidate| *candidate as u8 == channel)?;
     (length as usize <= MAX_RECORD_BYTES).then_some((channel, length))
 }
 

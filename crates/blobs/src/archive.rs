@@ -6,6 +6,7 @@
 use std::collections::BTreeSet;
 use std::fs::{self, DirBuilder, File, OpenOptions};
 use std::io::{self, Read, Write};
+use std::mem::take;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, symlink};
 use std::path::{Path, PathBuf};
@@ -187,6 +188,21 @@ pub fn pack_all(root: &Path, write: &mut dyn FnMut(Vec<u8>) -> io::Result<()>) -
     Ok(())
 }
 
+/// Passes the records in the next chunk of a stream to `visit`, until that fails.
+pub fn try_for_each_record(
+    splitter: &mut RecordSplitter,
+    chunk: &[u8],
+    mut visit: impl FnMut(CaptureChannel, &[u8]) -> io::Result<()>,
+) -> io::Result<()> {
+    let mut result = Ok(());
+    let split_result = splitter.push(chunk, |channel, bytes| {
+        if result.is_ok() {
+            result = visit(channel, bytes);
+        }
+    });
+    result.and(split_result.map_err(io::Error::other))
+}
+
 /// Unpacks an archive incrementally.
 ///
 /// The archive is untrusted, so the unpacker never writes outside its root directory or through a symlink.
@@ -196,6 +212,8 @@ pub struct ArchiveUnpacker {
     /// If set, the archive may contain only these paths and their descendants.
     allowed_paths: Option<Vec<Vec<u8>>>,
     splitter: RecordSplitter,
+    /// Splits the archive that is nested in the records of [`CaptureChannel::Kept`].
+    nested_splitter: RecordSplitter,
     decoder: FileEntryDecoder,
     /// The file that is being written, its entry, and the number of bytes that remain to be written.
     current_file: Option<(File, FileEntry, u64)>,
@@ -208,11 +226,12 @@ pub struct ArchiveUnpacker {
 impl ArchiveUnpacker {
     /// Creates an unpacker that writes to the existing directory `root`, replacing files of the same name.
     pub fn new(root: &Path) -> Self {
-        let (splitter, decoder) = Default::default();
+        let (splitter, nested_splitter, decoder) = Default::default();
         Self {
             root: root.to_owned(),
             allowed_paths: None,
             splitter,
+            nested_splitter,
             decoder,
             current_file: None,
             file_count: 0,
@@ -231,15 +250,16 @@ impl ArchiveUnpacker {
     /// # Errors
     /// Fails if the archive is malformed or a file cannot be written.
     pub fn push(&mut self, chunk: &[u8]) -> io::Result<()> {
-        let mut splitter = std::mem::take(&mut self.splitter);
-        let mut result = Ok(());
-        let split_result = splitter.push(chunk, |channel, bytes| {
-            if result.is_ok() {
-                result = self.handle_record(channel, bytes);
+        let (mut splitter, mut nested_splitter) = (take(&mut self.splitter), take(&mut self.nested_splitter));
+        let result = try_for_each_record(&mut splitter, chunk, |channel, bytes| {
+            if channel == CaptureChannel::Kept {
+                try_for_each_record(&mut nested_splitter, bytes, |channel, bytes| self.handle_record(channel, bytes))
+            } else {
+                self.handle_record(channel, bytes)
             }
         });
-        self.splitter = splitter;
-        result.and(split_result.map_err(io::Error::other))
+        (self.splitter, self.nested_splitter) = (splitter, nested_splitter);
+        result
     }
 
     /// Reads and unpacks a complete archive.
@@ -280,6 +300,7 @@ impl ArchiveUnpacker {
                 file.write_all(bytes).map_err(|error| error_with_path(&entry.path, &error))
             }
             (CaptureChannel::Content, _) => Err(io::Error::other("the archive has more data than its files")),
+            (CaptureChannel::Kept, _) => Err(io::Error::other("the archive is nested too deeply")),
             (CaptureChannel::Entry, _) => {
                 for entry in &self.decoder.push(bytes).map_err(io::Error::other)? {
                     self.finish()?;

@@ -46,6 +46,8 @@ pub(super) const MIN_ACCOUNTED_BYTES: u64 = 4 << 10;
 pub(crate) enum Retention {
     /// The files are what a completed task has produced, because it declares no outputs.
     Permanent,
+    /// The files would be permanent, but the host is a pod. They are sent at the end of the attempt's result.
+    UntilSent,
     /// The attempt has failed, or the files are beside its declared outputs.
     Limited,
 }
@@ -113,6 +115,11 @@ pub(crate) fn list_attempts(batch_key: u64) -> BTreeSet<AttemptKey> {
 /// Returns the directories that hold an attempt's retained files.
 pub(crate) fn attempt_dirs(batch_key: u64, attempt: AttemptKey) -> impl Iterator<Item = PathBuf> {
     parents_of_attempts(batch_key).map(move |parent| parent.join(attempt.to_string())).filter(|dir| dir.is_dir())
+}
+
+/// Returns the directory with those of an attempt's files that do not expire, if there are any.
+pub(crate) fn permanent_dir(batch_key: u64, attempt: AttemptKey) -> Option<PathBuf> {
+    batch_dirs(batch_key).map(|batch_dir| batch_dir.join(attempt.to_string())).find(|dir| dir.is_dir())
 }
 
 /// Lets the files of an attempt expire, because the user has a copy of them.
@@ -205,8 +212,8 @@ impl RetainedFileStore {
         Ok(batch_dir(&self.evictor.retry_if_full(&cache::preferred_dir(), create_dir)?, self.batch_key))
     }
 
-    /// Moves the changed files from `task_dir` into the host's cache directory. Returns `None` if there are no files to
-    /// retain. Fails if permanent files are lost; for any others, it calls `warn`.
+    /// Moves the changed files from `task_dir` into the host's cache directory. Returns `None` if no files stay
+    /// there. Fails if permanent files are lost; for any others, it calls `warn`.
     pub(crate) fn retain(
         &self,
         attempt_key: AttemptKey,
@@ -218,9 +225,12 @@ impl RetainedFileStore {
         let (mut retained, limited): (Vec<_>, Vec<_>) = changes
             .into_iter()
             .filter(|change| change.role != ChangeRole::Disposable)
-            .partition(|change| retention == Retention::Permanent && change.role == ChangeRole::Output);
+            .partition(|change| retention != Retention::Limited && change.role == ChangeRole::Output);
         if has_files(&retained) {
             self.move_changes(task_dir, &self.batch_dir()?.join(attempt_key.to_string()), &retained)?;
+        }
+        if retention == Retention::UntilSent {
+            retained.clear();
         }
         if has_files(&limited) {
             match self.retain_limited(attempt_key, task_dir, limited, &warn) {

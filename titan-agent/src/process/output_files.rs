@@ -10,7 +10,7 @@ use std::io;
 use std::sync::atomic::Ordering;
 
 use titan_blobs::archive;
-use titan_fs::as_path;
+use titan_fs::{as_path, cache};
 use titan_proto::capture::CaptureChannel;
 use titan_proto::files::{
     CACHE_REQUEST_PATH, ContentSource, FileEntry, FileEntryKind, OutputPattern, is_in_git_dir, outside, parent_dirs,
@@ -22,6 +22,7 @@ use crate::attempt_events::AttemptEvent;
 use crate::files::build_caches::{self, BuildCacheChanges};
 use crate::files::changes::{ChangeRole, FileChange, is_disposable};
 use crate::files::collect::{self, OutputError, OutputPaths};
+use crate::files::retained;
 use crate::files::workspace::TaskWorkspace;
 use crate::results::OutputFileExtent;
 
@@ -36,12 +37,6 @@ pub(super) enum SendOutputsError {
     Stopped,
 }
 
-impl SendOutputsError {
-    fn new(error: io::Error, was_stopped: bool) -> Self {
-        if was_stopped { Self::Stopped } else { Self::Failed(error.into()) }
-    }
-}
-
 /// Collects the task's output files and writes them to the attempt's output stream. Polls `is_stop_requested` while
 /// blocked by backpressure.
 pub(super) fn send(
@@ -52,8 +47,7 @@ pub(super) fn send(
     let outputs = &attempt.command.outputs;
     let runs_in_project_copy = attempt.job.spec.project.is_some();
     if outputs.is_empty() {
-        let loses_files = attempt.host.is_ephemeral && attempt.replica.is_none();
-        return if loses_files { send_undeclared(attempt, task_dir, is_stop_requested) } else { Ok(()) };
+        return Ok(());
     }
     let (workspace, changes, open_paths) = task_dir.scan_changes();
     let sends_all_changes = runs_in_project_copy && *outputs == [OutputPattern::everything()];
@@ -172,7 +166,9 @@ pub(super) fn send(
             cache_changes.pack(&workspace.path, cache_root, &mut write_record)
         })
     };
-    pack_outputs().map_err(|error| SendOutputsError::new(error, was_stopped))?;
+    pack_outputs().map_err(|error| {
+        if was_stopped { SendOutputsError::Stopped } else { SendOutputsError::Failed(error.into()) }
+    })?;
     if attempt.job.caches_outputs.load(Ordering::Relaxed) {
         let cache_paths = sendable_caches.values().flat_map(BuildCacheChanges::written_paths);
         for relative_path in sent_paths.iter().chain(cache_paths).take_while(|_| !is_stop_requested()) {
@@ -185,25 +181,23 @@ pub(super) fn send(
     Ok(())
 }
 
-/// Sends the files of a task without outputs. The manager stores them for `titan fetch`, and not in the project.
-fn send_undeclared(
-    attempt: &mut CommandAttempt,
-    task_dir: &mut TaskDirectory,
-    is_stop_requested: impl Fn() -> bool,
-) -> Result<(), SendOutputsError> {
-    let (workspace, changes, _) = task_dir.scan_changes();
-    let files = changes.writes.iter().filter(|change| change.role == ChangeRole::Output && !change.is_dir);
-    let OutputPaths { paths, .. } =
-        OutputPaths::partition(&workspace.path, files.map(|change| change.path.clone()).collect());
-    let mut was_stopped = false;
-    let mut write_record = |channel, bytes: &[u8]| {
-        attempt.sink.write_record_blocking(channel, bytes, &is_stop_requested).inspect_err(|_| was_stopped = true)
+/// Sends the files that were retained with [`Retention::UntilSent`], and deletes them. The manager stores them for
+/// `titan fetch`, and not in the project.
+///
+/// [`Retention::UntilSent`]: crate::files::retained::Retention::UntilSent
+pub(super) fn send_kept(attempt: &mut CommandAttempt, is_stop_requested: impl Fn() -> bool) -> io::Result<()> {
+    let Some(dir) = retained::permanent_dir(attempt.host.retained_store.batch_key, attempt.key()) else {
+        return Ok(());
     };
-    let pack =
-        |path: &Vec<u8>| archive::pack_entry(&workspace.path, path, ContentSource::Inline, None, &mut write_record);
-    paths.iter().try_for_each(pack).map_err(|error| SendOutputsError::new(error, was_stopped))?;
-    task_dir.sent_paths = paths.into_iter().collect();
-    Ok(())
+    let result = archive::pack_all(&dir, &mut |chunk| {
+        attempt.sink.write_record_blocking(CaptureChannel::Kept, &chunk, &is_stop_requested)
+    });
+    cache::force_remove(&dir);
+    result?;
+    if !attempt.sink.flush_blocking(is_stop_requested) {
+        return Err(io::ErrorKind::Interrupted.into());
+    }
+    if attempt.sink.has_lost_data() { Err(io::Error::other("a disk error occurred")) } else { Ok(()) }
 }
 
 /// Returns the *restricted parents*: the ancestor directories of `output_paths` that are not declared outputs and from

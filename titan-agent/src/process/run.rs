@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use rustix::process::Signal;
 use titan_platform::spawn::ExitInfo;
-use titan_proto::message::{AttemptOutcome, FailureCause, ToManager};
+use titan_proto::message::{AttemptOutcome, FailureCause, ResultSummary, ToManager};
 use titan_proto::service::ServiceConfig;
 
 use super::attempt::CommandAttempt;
@@ -102,11 +102,9 @@ fn run_with_stop_pipe(
         let mut completion = command.complete(attempt, stop_pipe, task_dir.as_mut(), end);
         let unsent =
             task_dir.as_mut().map_or(UnsentFiles::Discard, |task_dir| settle_files(attempt, task_dir, &completion));
-        let retained = match command.worker.take() {
+        let mut retained = match command.worker.take() {
             Some(session) if is_worker_running => {
                 command.process.resources.release_cores();
-                let finished = task_dir.as_mut().map_or(Ok(true), |task_dir| task_dir.finish_task(unsent));
-                let is_dir_reusable = matches!(finished, Ok(true));
                 let worker = IdleWorker {
                     session,
                     process: command.process,
@@ -114,23 +112,55 @@ fn run_with_stop_pipe(
                     host: Arc::clone(&attempt.host),
                     reporter: attempt.reporter.clone(),
                 };
-                if is_dir_reusable && worker.session.is_reusable() {
-                    workers.put(worker);
-                } else {
-                    workers.stop(worker);
-                }
-                finished.map(drop)
+                release_worker(attempt, workers, worker, unsent)
             }
             _ => {
                 drop(command);
                 task_dir.map_or(Ok(()), |task_dir| task_dir.release(unsent))
             }
         };
-        if let Err(error) = retained {
-            fail_for_lost_files(&mut completion, &attempt.host.name, &error);
+        if let AttemptCompletion::CommandFinished { outcome, streamed_bytes, .. } = &mut completion
+            && let AttemptOutcome::Completed(summary) = outcome
+        {
+            if attempt.host.is_ephemeral {
+                retained = retained.and_then(|()| output_files::send_kept(attempt, || is_stop_requested(stop_pipe)));
+                let (size_bytes, crc) = attempt.sink.length_and_crc();
+                *streamed_bytes += size_bytes - summary.size_bytes;
+                *summary = ResultSummary { size_bytes, crc, ..*summary };
+            }
+            if let Err(error) = retained {
+                *outcome = outcome_for_lost_files(*summary, &attempt.host.name, &error);
+            }
         }
         return Ok(completion);
     }
+}
+
+/// Moves a finished task's files out of its worker's directory, and keeps the worker for the next task if possible.
+fn release_worker(
+    attempt: &CommandAttempt,
+    workers: &Arc<WorkerPool>,
+    mut worker: IdleWorker,
+    unsent: UnsentFiles,
+) -> io::Result<()> {
+    let finished = worker.task_dir.as_mut().map_or(Ok(true), |task_dir| task_dir.finish_task(unsent));
+    // Files leave a pod only with a result, and they are complete only once the worker has exited.
+    if let Some(path) = worker.task_dir.as_ref().and_then(TaskDirectory::file_to_send_after_exit) {
+        attempt.warn(format!(
+            "a persistent worker is restarted, so that its file {} is not deleted with the pod; if the file is not a \
+             result, write it to /tmp or declare the outputs",
+            path.display()
+        ));
+        let task_dir = worker.task_dir.take();
+        workers.stop(worker);
+        return finished.and(task_dir.map_or(Ok(()), |task_dir| task_dir.release(unsent)));
+    }
+    if matches!(finished, Ok(true)) && worker.session.is_reusable() {
+        workers.put(worker);
+    } else {
+        workers.stop(worker);
+    }
+    finished.map(drop)
 }
 
 /// Decides which of an attempt's files count as sent, and what happens to the others.
@@ -153,15 +183,14 @@ fn settle_files(attempt: &CommandAttempt, task_dir: &mut TaskDirectory, completi
     }
 }
 
-/// Fails an attempt that has succeeded, but whose only results could not be retained.
-fn fail_for_lost_files(completion: &mut AttemptCompletion, host_name: &str, error: &io::Error) {
-    if let AttemptCompletion::CommandFinished { outcome, .. } = completion
-        && let AttemptOutcome::Completed(summary) = *outcome
-    {
-        let note = retained::full_disk_note();
-        let reason = format!("cannot keep the task's files on {host_name}: {error}{note}; declare them as outputs");
-        *outcome = AttemptOutcome::Failed { reason, cause: FailureCause::Task, result: Some(summary) };
+/// Returns the outcome of an attempt that has succeeded, but whose only results could not be retained or sent.
+fn outcome_for_lost_files(summary: ResultSummary, host_name: &str, error: &io::Error) -> AttemptOutcome {
+    if error.kind() == io::ErrorKind::Interrupted {
+        return AttemptOutcome::Cancelled;
     }
+    let note = retained::full_disk_note();
+    let reason = format!("cannot keep the task's files on {host_name}: {error}{note}; declare them as outputs");
+    AttemptOutcome::Failed { reason, cause: FailureCause::Task, result: Some(summary) }
 }
 
 impl RunningCommand {

@@ -16,7 +16,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, PoisonError};
 use std::time::Instant;
 
-use titan_fs::cache;
+use titan_fs::{as_path, cache};
 use titan_proto::command::ProjectId;
 use titan_proto::files::{FileEntry, FileEntryKind, OutputPattern, parent_dirs};
 use titan_proto::message::{AttemptOutcome, RetainedFiles, ToManager};
@@ -26,7 +26,7 @@ use super::checkpoint;
 use super::host_context::HostContext;
 use super::stop::is_stop_requested;
 use crate::attempt_events::{AttemptEvent, AttemptReporter};
-use crate::files::changes::FileChange;
+use crate::files::changes::{ChangeRole, FileChange};
 use crate::files::materialize::MaterializeError;
 use crate::files::pool::{WorkspacePermit, WorkspaceRequest, total_bytes};
 use crate::files::retained::{AttemptKey, Retention, move_files, summarize};
@@ -65,6 +65,8 @@ pub(super) struct TaskDirectory {
     pub(super) sent_paths: BTreeSet<Vec<u8>>,
     /// How long to retain what a completed attempt has not sent.
     completed_retention: Retention,
+    /// A file that a persistent worker has written and held beyond the end of a task, without sending it.
+    unsent_worker_file: Option<PathBuf>,
 }
 
 /// What to do with the files that an attempt wrote but did not send.
@@ -72,8 +74,9 @@ pub(super) struct TaskDirectory {
 pub(super) enum UnsentFiles {
     Discard,
     OfFailedAttempt,
-    /// This includes what a persistent worker writes between its attempts.
     OfCompletedAttempt,
+    /// A persistent worker has written them after its attempt's outcome was reported.
+    OfIdleWorker,
 }
 
 /// The state of the process that a task directory was prepared for.
@@ -170,6 +173,7 @@ impl TaskDirectory {
                         has_incomplete_inputs: false,
                         sent_paths: BTreeSet::new(),
                         completed_retention: completed_retention(attempt),
+                        unsent_worker_file: None,
                     });
                 }
                 Err(error) => {
@@ -251,7 +255,8 @@ impl TaskDirectory {
         let mut changes = self.changes.take().unwrap_or_else(|| self.workspace.scan());
         let sent_paths = std::mem::take(&mut self.sent_paths);
         let open_paths = (user == DirectoryUser::Running).then_some(&self.open_paths);
-        let worker_files = self.workspace.update_worker_files(self.attempt_key, &mut changes, open_paths, &sent_paths);
+        let mut worker_files =
+            self.workspace.update_worker_files(self.attempt_key, &mut changes, open_paths, &sent_paths);
         let (sent_changes, unsent_changes): (Vec<FileChange>, Vec<FileChange>) =
             std::mem::take(&mut changes.writes).into_iter().partition(|change| sent_paths.contains(&change.path));
         if sent_changes.iter().any(|change| !change.is_dir) {
@@ -260,21 +265,32 @@ impl TaskDirectory {
             let sent_dir = self.host.scratch.register_sent_dir(&self.scratch_dir, self.attempt_key);
             let _ = move_files(self.path(), &sent_dir, files, &self.host.scratch.evictor);
         }
+        let retention = match (unsent, self.completed_retention) {
+            (UnsentFiles::Discard, _) => None,
+            (UnsentFiles::OfFailedAttempt, _) | (UnsentFiles::OfIdleWorker, Retention::UntilSent) => {
+                Some(Retention::Limited)
+            }
+            (UnsentFiles::OfCompletedAttempt | UnsentFiles::OfIdleWorker, retention) => Some(retention),
+        };
         let mut result = Ok(());
         for (author, files) in worker_files.released {
+            // An earlier attempt's result is complete, so the files have to be part of the current one.
+            let author = if self.completed_retention == Retention::UntilSent { self.attempt_key } else { author };
             result = result.and(self.retain(author, self.path(), files, self.completed_retention).map(drop));
         }
-        let retention = match unsent {
-            UnsentFiles::Discard => None,
-            UnsentFiles::OfFailedAttempt => Some(Retention::Limited),
-            UnsentFiles::OfCompletedAttempt => Some(self.completed_retention),
-        };
         let mut summaries = Vec::new();
         if let Some(retention) = retention {
             let own_files = self.retain(self.attempt_key, self.path(), unsent_changes, retention);
             for summary in [self.retain_parent_dir_files(user, retention), own_files] {
                 result = result.and(summary.map(|summary| summaries.extend(summary)));
             }
+        }
+        let is_output = |file: &FileChange| file.role == ChangeRole::Output;
+        if let Some(file) = worker_files.authored.iter().find(|file| is_output(file)) {
+            self.unsent_worker_file = Some(as_path(&file.path).to_owned());
+        }
+        if retention == Some(Retention::UntilSent) {
+            worker_files.authored.retain(|file| !is_output(file));
         }
         // A manager accepts a report only until the attempt's outcome, so a worker's files are reported in advance.
         summaries.extend(summarize(self.attempt_key, &worker_files.authored));
@@ -314,14 +330,11 @@ impl TaskDirectory {
             return Ok(None);
         };
         let changes = changes_since(&scratch::start_marker_path(&self.scratch_dir, &outside_dir), &outside_dir);
+        if summarize(self.attempt_key, &changes).is_some() {
+            self.warn("files in ../ are neither downloaded nor passed on; Titan lists them under outside/".to_owned());
+        }
         let retained_files = self.retain(self.attempt_key, &outside_dir, changes, retention);
         cache::force_remove(&outside_dir);
-        if matches!(retained_files, Ok(Some(_))) {
-            self.warn(
-                "files in ../ are neither downloaded nor passed on; a host keeps them in outside/, a pod does not"
-                    .to_owned(),
-            );
-        }
         retained_files
     }
 
@@ -334,7 +347,13 @@ impl TaskDirectory {
 fn completed_retention(attempt: &CommandAttempt) -> Retention {
     let outputs = &attempt.command.outputs;
     let syncs_all_changes = attempt.job.spec.project.is_some() && *outputs == [OutputPattern::everything()];
-    if outputs.is_empty() || syncs_all_changes { Retention::Permanent } else { Retention::Limited }
+    if !outputs.is_empty() && !syncs_all_changes {
+        Retention::Limited
+    } else if attempt.host.is_ephemeral {
+        Retention::UntilSent
+    } else {
+        Retention::Permanent
+    }
 }
 
 /// Returns false if the inputs consist only of empty directories. In that case, every file in the task directory was

@@ -36,6 +36,24 @@ fn round_trip_makes_symlinks_relative_and_skips_escaping_ones() {
 }
 
 #[test]
+fn kept_files_are_unpacked_from_their_nested_archive() {
+    let [source, dest] = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    fs::write(source.path().join("model"), vec![7; 100_000]).unwrap();
+    let nest = |archive: Vec<u8>| -> Vec<u8> {
+        let to_record = |part: &[u8]| [&encode_header(CaptureChannel::Kept, part.len() as u32)[..], part].concat();
+        archive.chunks(777).flat_map(to_record).collect()
+    };
+    let result = nest(pack_to_vec(source.path()));
+    ArchiveUnpacker::new(dest.path()).unpack_all(&result[..]).unwrap();
+    assert_eq!(fs::read(dest.path().join("model")).unwrap(), vec![7; 100_000]);
+
+    let error = ArchiveUnpacker::new(dest.path()).unpack_all(&nest(result)[..]).unwrap_err();
+    assert_eq!(error.to_string(), "the archive is nested too deeply");
+    let escaping_entry = nest(entry_record("../a", FileEntryKind::Directory));
+    assert!(ArchiveUnpacker::new(dest.path()).unpack_all(&escaping_entry[..]).is_err());
+}
+
+#[test]
 fn unpack_rejects_escaping_paths_and_truncated_files() {
     let file = |path| entry_record(path, FileEntryKind::File { size_bytes: 0, content: ContentSource::Inline });
     let link = |path, target: &str| entry_record(path, FileEntryKind::Symlink { target: target.into() });

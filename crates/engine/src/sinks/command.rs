@@ -24,7 +24,7 @@ use titan_store::journal::BatchJournal;
 use titan_store::naming::TaskNaming;
 use titan_store::saved_pipe::SavedPipe;
 use titan_store::spool::retained_output::OutputClass;
-use titan_store::spool::{Spool, StoredResult};
+use titan_store::spool::{Spool, StoredResult, has_kept_files};
 use titan_store::versions::link_or_copy;
 
 use super::record::TaskRecord;
@@ -64,8 +64,8 @@ pub(crate) struct CommandSink {
     /// The committed files of each task that has not been reported yet.
     committed_paths: BTreeMap<u32, Vec<PathBuf>>,
     skips_files: bool,
-    /// Whether a result may have files although the job declares no outputs, because they come from a pod.
-    receives_undeclared_files: bool,
+    /// Whether a result may come from a pod, and so have files for `titan fetch`.
+    has_pods: bool,
     /// Whether the spool has the only copy of the tasks' stdout and stderr.
     is_output_unprinted: bool,
     keeps_order: bool,
@@ -130,7 +130,7 @@ impl CommandSink {
             committer: Arc::clone(&context.committer),
             committed_paths: committed_files.map(|(task, files)| (task.index, file_paths(files))).collect(),
             skips_files: context.skipped_jobs.contains(&job),
-            receives_undeclared_files: context.has_pods && !context.batch.jobs[job_index].has_output_files(),
+            has_pods: context.has_pods,
             is_output_unprinted,
             keeps_order: context.keeps_order,
             unreported: BTreeMap::new(),
@@ -317,7 +317,10 @@ impl JobSink for CommandSink {
         let index = outcome.task.index;
         if outcome.state == TaskLifecycle::Completed {
             self.check_named_files(outcome.task);
-            if self.receives_undeclared_files && self.spool.has_output_files(outcome.task)? {
+            if self.has_pods
+                && let Some(result) = self.spool.open(outcome.task)?
+                && has_kept_files(result)?
+            {
                 self.save_undelivered(outcome.task)?;
             }
         }

@@ -2,7 +2,8 @@
 //! inside the task directory are accepted.
 //!
 //! The outputs arrive as a stream of records. Each file is sent as a [`FileEntry`], followed by its contents. The
-//! stream also carries the task's stdout and stderr, which are not checked.
+//! stream also carries the task's stdout and stderr, and a pod's kept files. Those are not checked, because they are
+//! not written to the project.
 
 use titan_config::units::human_size;
 use titan_proto::capture::{CaptureChannel, InvalidRecord, RecordSplitter};
@@ -134,7 +135,7 @@ impl OutputCheck {
 
     fn check_record(&mut self, channel: CaptureChannel, payload: &[u8]) -> Result<(), OutputCheckError> {
         match channel {
-            CaptureChannel::Stdout | CaptureChannel::Stderr => Ok(()),
+            CaptureChannel::Stdout | CaptureChannel::Stderr | CaptureChannel::Kept => Ok(()),
             CaptureChannel::Content => {
                 self.remaining_content_bytes = self
                     .remaining_content_bytes
@@ -256,6 +257,7 @@ mod tests {
             file_record("out/a", 2),
             encode_record(CaptureChannel::Content, b"ab"),
             file_record("x.png", 0),
+            encode_record(CaptureChannel::Kept, &file_record("undeclared", 0)),
         ];
         assert_eq!(check_stream(&["out", "*.png"], &stream), Ok(()));
     }

@@ -18,6 +18,7 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard};
 
+use titan_blobs::archive::try_for_each_record;
 use titan_fs::{create_private_dir_all, error_with_path};
 use titan_platform::sync::lock;
 use titan_proto::capture::{CaptureChannel, RecordSplitter};
@@ -358,16 +359,21 @@ pub fn for_each_record(
         if length == 0 {
             break;
         }
-        let mut visit_result = Ok(());
-        let split_result = splitter.push(&buffer[..length], |channel, bytes| {
-            if visit_result.is_ok() {
-                visit_result = visit(channel, bytes).map(|should_continue| wants_more = should_continue);
-            }
-        });
-        visit_result?;
-        split_result.map_err(io::Error::other)?;
+        try_for_each_record(&mut splitter, &buffer[..length], |channel, bytes| {
+            visit(channel, bytes).map(|should_continue| wants_more = should_continue)
+        })?;
     }
     Ok(())
+}
+
+/// Returns `true` if a result has records of [`CaptureChannel::Kept`].
+pub fn has_kept_files(mut result: StoredResult) -> io::Result<bool> {
+    let mut is_found = false;
+    for_each_record(&mut result, OUTPUT_BUFFER_BYTES, |channel, _| {
+        is_found |= channel == CaptureChannel::Kept;
+        Ok(!is_found)
+    })?;
+    Ok(is_found)
 }
 
 fn open_result_file(path: &Path) -> io::Result<Option<StoredResult>> {
@@ -436,7 +442,7 @@ pub fn for_each_output_record(
         if let StoredResult::InMemory(_) = result { MAX_SMALL_RESULT_BYTES } else { OUTPUT_BUFFER_BYTES };
     let mut reached_files = false;
     for_each_record(&mut result, buffer_bytes, |channel, bytes| {
-        reached_files |= matches!(channel, CaptureChannel::Entry | CaptureChannel::Content);
+        reached_files |= channel.is_for_files();
         if reached_files { Ok(false) } else { visit(channel, bytes) }
     })
 }

@@ -137,12 +137,6 @@ impl Spool {
         }
     }
 
-    /// Returns `true` if a task has a result with files.
-    pub fn has_output_files(&self, task: TaskId) -> io::Result<bool> {
-        let Some(mut result) = self.open(task)? else { return Ok(false) };
-        Ok(OutputLayout::measure(&mut result)?.files_offset.is_some())
-    }
-
     /// Removes the result of a task that runs again, and retains it as the output of the earlier `attempt`.
     pub fn remove_superseded(&self, task: TaskId, attempt: Option<AttemptId>) {
         self.remove_and_retain(task, attempt, OutputClass::Unsuccessful);
@@ -215,7 +209,7 @@ fn walk_output(result: &mut StoredResult, visit: RecordVisitor<'_>) -> io::Resul
         let mut header = [0; HEADER_BYTES];
         reader.read_exact(&mut header)?;
         let (channel, length) = parse_header(header).ok_or(io::ErrorKind::InvalidData)?;
-        if matches!(channel, CaptureChannel::Entry | CaptureChannel::Content) {
+        if channel.is_for_files() {
             return Ok(Some(total_bytes - remaining_bytes));
         }
         let length = data_bytes.min(length.into());

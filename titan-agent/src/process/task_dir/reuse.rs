@@ -2,7 +2,7 @@
 
 use std::io;
 use std::os::unix::ffi::OsStrExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -11,6 +11,7 @@ use titan_proto::message::RetainedFiles;
 
 use super::{DirectoryUser, TaskDirectory, UnsentFiles, add_inputs, required_dirs};
 use crate::files::pool::total_bytes;
+use crate::files::retained::Retention;
 use crate::files::start_marker::WorkerRecord;
 use crate::files::workspace::OpenPaths;
 use crate::process::attempt::CommandAttempt;
@@ -94,13 +95,24 @@ impl TaskDirectory {
             return true;
         }
         self.scan_with_open_files(worker);
-        let result = self.clean_up(UnsentFiles::OfCompletedAttempt, |task_dir, files| {
-            task_dir.warn(format!(
-                "a persistent worker wrote {} between two tasks; the host keeps it for 'titan fetch'",
-                files.largest_path
-            ));
+        let result = self.clean_up(UnsentFiles::OfIdleWorker, |task_dir, files| {
+            let (path, location) = (files.largest_path, task_dir.describe_location());
+            task_dir.warn(format!("a persistent worker wrote {path} between two tasks; {location}"));
         });
         result.inspect_err(|error| self.warn(describe_lost_worker_files(error))).unwrap_or(false)
+    }
+
+    fn describe_location(&self) -> &'static str {
+        if self.host.is_ephemeral { "it is deleted with the pod" } else { "the host keeps it for 'titan fetch'" }
+    }
+
+    /// Returns a file that stays with the worker after [`Self::finish_task`], and would be deleted with the pod.
+    pub(in crate::process) fn file_to_send_after_exit(&self) -> Option<PathBuf> {
+        if self.completed_retention != Retention::UntilSent {
+            return None;
+        }
+        let parent_entry = || Some(Path::new("..").join(outside_files(self.path()).first()?.file_name()?));
+        self.unsent_worker_file.clone().or_else(parent_entry)
     }
 
     fn clean_up(&mut self, unsent: UnsentFiles, on_retained: impl FnOnce(&Self, RetainedFiles)) -> io::Result<bool> {
@@ -123,13 +135,11 @@ impl TaskDirectory {
 
     /// Like [`Self::release`], for a worker that has exited after its last attempt's outcome was reported.
     pub(in crate::process) fn release_idle(self) {
-        let unsent = if self.has_incomplete_inputs { UnsentFiles::Discard } else { UnsentFiles::OfCompletedAttempt };
+        let unsent = if self.has_incomplete_inputs { UnsentFiles::Discard } else { UnsentFiles::OfIdleWorker };
         let (host, reporter) = (Arc::clone(&self.host), self.reporter.clone());
         let result = self.release_with(unsent, |task_dir, files| {
-            task_dir.warn(format!(
-                "a persistent worker has left {} at its exit; the host keeps it for 'titan fetch'",
-                files.largest_path
-            ));
+            let (path, location) = (files.largest_path, task_dir.describe_location());
+            task_dir.warn(format!("a persistent worker has left {path} at its exit; {location}"));
         });
         if let Err(error) = result {
             host.warn(&reporter, describe_lost_worker_files(&error));
