@@ -61,7 +61,7 @@ impl BatchHandle {
         if batch.cluster.is_local() {
             let mut extended_batch = batch.clone();
             extended_batch.cluster.hosts.push(host.clone());
-            crate::inputs::check_first_remote_host(&extended_batch)?;
+            crate::inputs::check_first_remote_host(&extended_batch, &self.stored.path, crate::InputVersion::Old)?;
         }
         let ports = batch.cluster.scheduler.ports;
         self.with_client(operation, async |client| self.require_committed(client.add_host(host, ports).await?))?;

@@ -1,5 +1,8 @@
 //! Snapshots a batch's inputs, and reports the snapshot's contents and any later changes.
 
+use std::collections::BTreeSet;
+use std::path::Path;
+
 use titan_config::Error;
 use titan_config::text::{format_path_list, pluralize, printable};
 use titan_config::units::human_size;
@@ -82,15 +85,31 @@ fn list_sendable_inputs(batch: &Batch, job: &Job) -> Result<SharedFiles, InputEr
 }
 
 /// Fails if a batch that has had no remote host so far would send credentials to one. Its snapshot was not checked.
-pub(crate) fn check_first_remote_host(batch: &Batch) -> Result<(), Error> {
-    for job in batch.jobs.iter().filter(|job| job.sync.is_some()) {
-        if let Err(error @ (InputError::Credentials(_) | InputError::HomeDirectory(_))) =
-            list_sendable_inputs(batch, job)
-        {
-            let error = Error::from(error);
-            let hint = format!("start a new batch on those hosts, and {}", error.remedy.as_deref().unwrap_or_default());
-            return Err(error.with_hint(hint));
+pub(crate) fn check_first_remote_host(batch: &Batch, batch_dir: &Path, version: InputVersion) -> Result<(), Error> {
+    let to_error = |error: InputError| {
+        let error = Error::from(error);
+        let hint = format!("start a new batch on those hosts, and {}", error.remedy.as_deref().unwrap_or_default());
+        error.with_hint(hint)
+    };
+    if batch.jobs.iter().all(|job| job.sync.is_none()) {
+        return Ok(());
+    }
+    let mut named_paths = BTreeSet::new();
+    for job in batch.jobs.iter().filter(|job| job.has_shared_inputs()) {
+        match list_sendable_inputs(batch, job) {
+            Ok(SharedFiles { files, unnamed_paths, .. }) => {
+                named_paths
+                    .extend(files.into_iter().map(|file| file.task_path).filter(|path| !unnamed_paths.contains(path)));
+            }
+            Err(error @ (InputError::Credentials(_) | InputError::HomeDirectory(_))) => return Err(to_error(error)),
+            // The tasks can still get the snapshot's version of a file that is missing now.
+            Err(_) => {}
         }
+    }
+    if version == InputVersion::Old
+        && let Some(snapshot) = InputSnapshot::read(batch_dir)
+    {
+        snapshot.check_credentials(batch, batch_dir, &named_paths).map_err(to_error)?;
     }
     Ok(())
 }

@@ -98,8 +98,10 @@ impl BatchHandle {
                 batch.add_hosts(&recovered.added_hosts);
             }
         }
+        let default_version = if options.retry_failed { InputVersion::New } else { InputVersion::Old };
+        let input_version = options.inputs.unwrap_or(default_version);
         if was_local && !batch.cluster.is_local() {
-            inputs::check_first_remote_host(batch)?;
+            inputs::check_first_remote_host(batch, directory.path(), input_version)?;
         }
         let known_hosts =
             known_hosts::record(directory.path(), &previous_hosts, &batch.cluster.hosts).map_err(Error::from)?;
@@ -107,8 +109,7 @@ impl BatchHandle {
         titan_report::check_output_paths(&batch.output, &batch.working_dir)?;
         reopen_pipe(batch, directory, recovered, options.more_values)?;
         kernel::check_resumed(batch, directory.path())?;
-        let default_version = if options.retry_failed { InputVersion::New } else { InputVersion::Old };
-        inputs::select_version(batch, directory, recovered, options.inputs.unwrap_or(default_version), &**frontend)?;
+        inputs::select_version(batch, directory, recovered, input_version, &**frontend)?;
         options.limits.store(self, batch, recovered)?;
         if !recovered.is_cancel_requested
             && let Some(warning) = environment::describe_changes(batch, directory)

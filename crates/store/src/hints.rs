@@ -45,25 +45,16 @@ pub fn format_explanation(batch_dir: &Path, explanation: &Explanation) -> String
     explanation.format(&|subcommand| batch_command(batch_dir, subcommand))
 }
 
-/// Returns the command line that runs a part of a batch file again, on the same hosts and in the same store.
-/// `job_or_task` is `JOB` or `JOB:N`. Returns `None` unless the batch comes from a batch file.
-pub fn rerun_command(batch_dir: &Path, batch: &Batch, job_or_task: &str) -> Option<String> {
-    let arguments = rerun_arguments(batch, ("--only", job_or_task), |_, arg| arg.to_owned())?;
-    Some(batch_file_command(batch_dir, batch, &arguments))
-}
-
-/// Like [`rerun_command`], for a listing, which shows no secrets. `option` is `--only` or `--force`.
-pub fn redacted_rerun_command(batch_dir: &Path, batch: &Batch, option: &str, job: &str) -> Option<String> {
-    Some(batch_file_command(batch_dir, batch, &rerun_arguments(batch, (option, job), redact_argument)?))
-}
-
-fn batch_file_command(batch_dir: &Path, batch: &Batch, arguments: &str) -> String {
-    in_working_dir(batch, &(store_command(parent_dir(batch_dir), "batch") + arguments))
+/// Returns the command line that runs a part of a batch file again, on the same hosts and in the same store. `option`
+/// is `--only` or `--force`, and `job_or_task` is `JOB` or `JOB:N`. Returns `None` unless the batch has a batch file.
+pub fn rerun_command(batch_dir: &Path, batch: &Batch, option: &str, job_or_task: &str) -> Option<String> {
+    let arguments = rerun_arguments(batch, option, job_or_task)?;
+    Some(in_working_dir(batch, &(store_command(parent_dir(batch_dir), "batch") + &arguments)))
 }
 
 /// Like [`rerun_command`], for a reader whose current directory and store are unknown.
 pub fn standalone_rerun_command(batch: &Batch, job_or_task: &str) -> Option<String> {
-    let arguments = rerun_arguments(batch, ("--only", job_or_task), redact_argument)?;
+    let arguments = rerun_arguments(batch, "--only", job_or_task)?;
     Some(format!("cd {} && titan batch{arguments}", quote_path_for_message(&batch.working_dir)))
 }
 
@@ -75,16 +66,12 @@ fn redact_argument(file: &BatchFileInfo, arg: &str) -> String {
     }
 }
 
-fn rerun_arguments(
-    batch: &Batch,
-    (option, job_or_task): (&str, &str),
-    format_argument: fn(&BatchFileInfo, &str) -> String,
-) -> Option<String> {
+fn rerun_arguments(batch: &Batch, option: &str, job_or_task: &str) -> Option<String> {
     let BatchKind::File(file) = &batch.kind else { return None };
     let arguments: String = file
         .arguments
         .iter()
-        .map(|arg| format!(" {}", quote_for_message(format_argument(file, arg).as_bytes())))
+        .map(|arg| format!(" {}", quote_for_message(redact_argument(file, arg).as_bytes())))
         .collect();
     Some(format!(
         "{}{arguments} {option} {} {}",
@@ -145,7 +132,7 @@ mod tests {
             ..Batch::default()
         };
         assert_eq!(
-            rerun_command(Path::new(BATCH_DIR), &batch, "sim:3").unwrap(),
+            rerun_command(Path::new(BATCH_DIR), &batch, "--only", "sim:3").unwrap(),
             "cd /p && titan batch --batch-dir '/my batches' --cluster c.toml --hosts 'node[1-2]' --local \
              --slurm='-p batch' --only sim:3 'a b'"
         );

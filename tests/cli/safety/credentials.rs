@@ -69,6 +69,20 @@ fn local_batch_is_checked_when_a_resume_gives_it_a_remote_host() {
 }
 
 #[test]
+fn snapshot_of_a_local_batch_does_not_send_credentials_that_were_removed_since() {
+    let env = env_with_hosts(&["alpha"]);
+    env.write(".env", "TOKEN=canary\n");
+    env.write("notes", PRIVATE_KEY);
+    env.write("named.p12", "certificate");
+    env.run_titan("map --local --sync --base named.p12 test -e ::: ready").assert_exit_code(1);
+    env.run_sh("rm .env; echo nothing > notes; touch ready").assert_exit_code(0);
+    let output = env.run_titan("resume --retry-failed --inputs old --cluster c.toml").assert_exit_code(2);
+    output.assert_stderr_contains(".env").assert_stderr_contains("notes").assert_stderr_excludes("named.p12");
+    env.run_titan("resume --retry-failed --cluster c.toml").assert_exit_code(0);
+    assert_hosts_have_no_canary(&env);
+}
+
+#[test]
 fn executor_in_the_home_directory_sends_only_what_it_has_imported() {
     let Some(activate) = activation_script() else { return };
     let env = env_with_hosts(&["alpha"]);
@@ -95,7 +109,7 @@ fn reports_and_listings_hide_setup_and_private_variables() {
     ] {
         let env = TestEnv::new();
         write_batch_file(&env, &format!("[vars]\ntoken = ''\nsize = ''\n{job}"));
-        env.run_sh(&format!("$titan {command}")).assert_exit_code(1);
+        env.run_sh(&format!("$titan {command}")).assert_exit_code(1).assert_stderr_excludes("canary");
         for view in ["report -o -", "batches", "batches --json", "status", "status --json", "export --json", "logs"] {
             let output = env.run_titan(view);
             assert!(!output.stdout_text().contains("canary"), "titan {view} after titan {command}");

@@ -184,7 +184,7 @@ impl SummaryFormatter<'_> {
                     format!("    last line of stderr: {}", truncate_chars(&printable(line), MAX_EXCERPT_CHARS))
                 }));
                 let element = task_names.naming.group_id(listed_tasks[0]).to_string();
-                let rerun_command = hints::rerun_command(batch_dir, self.batch, &element)
+                let rerun_command = hints::rerun_command(batch_dir, self.batch, "--only", &element)
                     .unwrap_or_else(|| truncate_chars(&printable(&example.reproduction_command()), MAX_COMMAND_CHARS));
                 lines.push(format!("    reproduce with: {rerun_command}"));
             }

@@ -304,7 +304,7 @@ fn outdated_warning(directory: &Path, batch: &Batch, history: &BatchHistory) -> 
     // The temporary outputs that `--only` would need have been removed.
     let has_temporary_jobs = batch.jobs.iter().any(|job| job.temporary_for.is_some());
     let option = if has_temporary_jobs { "--force" } else { "--only" };
-    let command = hints::redacted_rerun_command(directory, batch, option, &batch.jobs[jobs.first()?.0 as usize].name)?;
+    let command = hints::rerun_command(directory, batch, option, &batch.jobs[jobs.first()?.0 as usize].name)?;
     let other_jobs_note = if job_names.len() > 1 { "; then do the same for the other jobs" } else { "" };
     Some(format!(
         "these jobs ran before a task that they wait for was retried, so their results may be outdated: {}\n  \

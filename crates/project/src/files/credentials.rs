@@ -1,5 +1,6 @@
 //! Keeps the user's credentials on this machine, unless the user names them.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
 use std::sync::LazyLock;
@@ -85,9 +86,26 @@ pub fn check(batch: &Batch, shared_files: &SharedFiles) -> Result<(), InputError
         return Ok(());
     }
     let unnamed_files = shared_files.files.iter().filter(|file| shared_files.unnamed_paths.contains(&file.task_path));
-    let credentials = unnamed_files.filter(|file| holds_credentials(file) && !is_task_input(batch, file));
+    let credentials = unnamed_files.filter(|file| holds_credentials(file) && !is_task_input(batch, &file.task_path));
     let paths: Vec<Vec<u8>> = credentials.map(|file| local_path(batch, file)).collect();
     if paths.is_empty() { Ok(()) } else { Err(InputError::Credentials(paths)) }
+}
+
+/// Fails if any of `copies`, each a task path and its contents, holds credentials that no task's input names.
+pub(crate) fn check_copies<'a>(
+    batch: &Batch,
+    copies: impl Iterator<Item = (&'a [u8], &'a [u8])>,
+) -> Result<(), InputError> {
+    let mut paths = BTreeSet::new();
+    for (task_path, contents) in copies {
+        let path = batch.root.join(path_from_bytes(task_path));
+        if is_credential_file(&path, contents.len() as u64, || Some(contents.to_vec()))
+            && !is_task_input(batch, task_path)
+        {
+            paths.insert(task_path.to_vec());
+        }
+    }
+    if paths.is_empty() { Ok(()) } else { Err(InputError::Credentials(paths.into_iter().collect())) }
 }
 
 fn local_path(batch: &Batch, file: &InputFile) -> Vec<u8> {
@@ -95,29 +113,32 @@ fn local_path(batch: &Batch, file: &InputFile) -> Vec<u8> {
 }
 
 /// Returns true if an input of every task of some job names the file.
-fn is_task_input(batch: &Batch, file: &InputFile) -> bool {
+fn is_task_input(batch: &Batch, task_path: &[u8]) -> bool {
     batch.jobs.iter().any(|job| {
         let fixed_paths = job.inputs.iter().filter_map(InputSpec::source).filter(|path| !path.has_placeholders());
         let mut inputs = fixed_paths.flat_map(|path| path.inputs(&[], 1, &job.project_dir)).flatten();
-        inputs.any(|input| path_from_bytes(&file.task_path).starts_with(path_from_bytes(&input.local_path)))
+        inputs.any(|input| path_from_bytes(task_path).starts_with(path_from_bytes(&input.local_path)))
     })
 }
 
 fn holds_credentials(file: &InputFile) -> bool {
+    let InputFileKind::File { stamp } = file.kind else { return false };
+    // A file that cannot be read cannot be sent either.
+    is_credential_file(&file.local_path, stamp.size_bytes, || fs::read(&file.local_path).ok())
+}
+
+fn is_credential_file(path: &Path, size_bytes: u64, read: impl FnOnce() -> Option<Vec<u8>>) -> bool {
     static MATCHER: LazyLock<Gitignore> = LazyLock::new(|| {
         let patterns: Vec<String> = CREDENTIAL_PATTERNS.iter().map(ToString::to_string).collect();
         compile_excludes(Path::new(""), &patterns).expect("the patterns are valid")
     });
-    let InputFileKind::File { stamp } = file.kind else { return false };
     // The directories above the project count too, because the project may be `~/.aws`.
-    if stamp.size_bytes > 0 && MATCHER.matched(&file.local_path, /* is_dir */ false).is_ignore() {
+    if size_bytes > 0 && MATCHER.matched(path, /* is_dir */ false).is_ignore() {
         return true;
     }
     // A module is needed whatever it contains, and its keys are usually those of its tests.
-    let is_searched =
-        (MIN_KEY_FILE_BYTES..=MAX_KEY_FILE_BYTES).contains(&stamp.size_bytes) && !is_python_module(&file.local_path);
-    // A file that cannot be read cannot be sent either.
-    is_searched && fs::read(&file.local_path).is_ok_and(|contents| has_secret(&file.local_path, &contents))
+    let is_searched = (MIN_KEY_FILE_BYTES..=MAX_KEY_FILE_BYTES).contains(&size_bytes) && !is_python_module(path);
+    is_searched && read().is_some_and(|contents| has_secret(path, &contents))
 }
 
 pub(super) fn is_python_module(path: &Path) -> bool {

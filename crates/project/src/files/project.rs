@@ -110,7 +110,10 @@ fn list_package(
 ) -> Result<Vec<InputFile>, InputError> {
     let mut files = list_allowing_external_symlinks(root, std::slice::from_ref(package))?;
     let path = root.join(path_from_bytes(&package.local_path));
-    let Some(name) = path.file_name().filter(|_| path.is_dir()) else { return Ok(files) };
+    if !path.is_dir() {
+        return Ok(files);
+    }
+    let Some(name) = path.file_name() else { return Ok(files) };
     // The package's directory is like a project of which only the package is sent.
     let listing = list_project(parent_dir(&path), Some(name), exclude_matcher.clone(), titan_dirs)?;
     let parent_len = package.task_path().len() - name.len();

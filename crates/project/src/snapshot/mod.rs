@@ -33,9 +33,9 @@ use titan_store::dir::SNAPSHOT_DIR;
 use titan_store::versions::VersionStore;
 
 use crate::checksummed::{read_checksummed, write_checksummed};
-use crate::files::InputError;
 use crate::files::contents::{BlobSource, InputListing, InputListingBuilder};
 use crate::files::listing::FileStamp;
+use crate::files::{InputError, credentials};
 pub use changes::{InputChanges, modified_task_inputs};
 pub(crate) use summary::SharedInputs;
 pub use take::{list_shared_inputs, take};
@@ -179,6 +179,23 @@ impl InputSnapshot {
             }
             _ => None,
         })
+    }
+
+    /// Fails if a copied file holds credentials, unless its task path is among `named_paths`. The original may have
+    /// been changed or removed since, so checking the project is not enough.
+    pub fn check_credentials(
+        &self,
+        batch: &Batch,
+        batch_dir: &Path,
+        named_paths: &BTreeSet<Vec<u8>>,
+    ) -> Result<(), InputError> {
+        let data_path = batch_dir.join(Self::data_path());
+        let data = fs::read(&data_path).map_err(|error| InputError::unreadable(&data_path, error))?;
+        let copies = self
+            .copied_files()
+            .filter(|(_, task_path)| !named_paths.contains(*task_path))
+            .filter_map(|(range, task_path)| Some((task_path, data.get(range.start as usize..range.end as usize)?)));
+        credentials::check_copies(batch, copies)
     }
 
     /// Returns the files whose contents are not in the batch directory.
