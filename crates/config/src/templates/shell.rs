@@ -3,6 +3,7 @@
 //! A value is wrapped in its own single quotes, which is safe as long as the surrounding syntax ([`QuoteContext`]) is
 //! known. The quotes are omitted only if the value has no special characters and cannot combine with the adjacent text.
 
+pub mod appends;
 mod interpreter;
 pub mod lint;
 mod messages;

@@ -1,8 +1,9 @@
 //! The files that a job declares: for all of its rows, and implicitly by appending to an output.
 
-use titan_config::templates::shell::words::{appended_paths, script_of, substitute_variables};
+use titan_config::templates::shell::appends::appended_paths;
+use titan_config::templates::shell::words::substitute_variables;
 
-use super::job::{Job, RunSpec, expand_command};
+use super::job::{Job, expand_command};
 use crate::paths::{DeclaredInput, DeclaredOutput, path_to_bytes};
 
 impl Job {
@@ -40,12 +41,11 @@ impl Job {
             return Vec::new();
         }
         let args = expand_command(&self.run, self.interpreter.as_ref(), values, number);
-        let args: Vec<Vec<u8>> = args.into_iter().map(|arg| arg.text).collect();
-        let script = if let RunSpec::Shell(_) = self.run { args.last().map(Vec::as_slice) } else { script_of(&args) };
-        let may_append = |script: &&[u8]| script.windows(2).any(|pair| pair == b">>" || pair == b"-a");
-        let Some(script) = script.filter(may_append) else {
+        let may_append =
+            |text: &[u8]| text.windows(2).any(|pair| pair == b">>") || text.windows(3).any(|part| part == b"tee");
+        if !args.iter().any(|arg| may_append(&arg.text)) {
             return Vec::new();
-        };
+        }
         let variable = |name: &[u8]| {
             let variable = self.env.iter().rfind(|variable| variable.name == name);
             variable.map(|variable| variable.value.expand_text(values, number))
@@ -62,6 +62,7 @@ impl Job {
                 ..DeclaredInput::default()
             })
         };
-        appended_paths(&substitute_variables(script, &variable)).into_iter().filter_map(to_input).collect()
+        let args: Vec<Vec<u8>> = args.iter().map(|arg| substitute_variables(&arg.text, &variable)).collect();
+        appended_paths(&args).into_iter().filter_map(to_input).collect()
     }
 }

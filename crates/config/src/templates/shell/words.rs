@@ -8,8 +8,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use titan_proto::files::{escape_glob, has_glob, unescape_glob};
 
 /// How often an argument is split: a script, a quoted program in it, and a string in that program.
-const MAX_DEPTH: u32 = 3;
-const SHELL_OPERATORS: &[u8] = b";&|<>()`";
+pub(super) const MAX_DEPTH: u32 = 3;
+pub(super) const SHELL_OPERATORS: &[u8] = b";&|<>()`";
 const MAX_PATH_BYTES: usize = 4096;
 /// Maximum number of directories after `cd` that later words are tried in.
 const MAX_DIRECTORIES: usize = 4;
@@ -25,30 +25,8 @@ pub fn named_paths(args: &[Vec<u8>]) -> BTreeSet<Vec<u8>> {
     patterns
 }
 
-/// Returns the paths that a script appends to with `>>` or `tee -a`, unless it replaces them with `>` before any other use.
-pub fn appended_paths(script: &[u8]) -> Vec<Vec<u8>> {
-    let words = split_with_roles(script, SHELL_OPERATORS);
-    let mut first_roles = BTreeMap::new();
-    let mut paths = BTreeSet::new();
-    for (index, (role, word)) in words.iter().enumerate() {
-        let path = word.trim_prefix(b"./");
-        let is_replaced_first = *first_roles.entry(path).or_insert(*role) == Role::Replaced;
-        let follows_tee =
-            matches!(&words[..index], [.., (_, program), (_, option)] if program == b"tee" && option == b"-a");
-        if (*role == Role::Appended || follows_tee) && !is_replaced_first && !has_glob(path) {
-            paths.insert(unescape_glob(path));
-        }
-    }
-    paths.into_iter().collect()
-}
-
-/// Returns the script in a command such as `bash -e -c SCRIPT`.
-pub fn script_of(args: &[Vec<u8>]) -> Option<&[u8]> {
-    (0..args.len()).find(|index| is_followed_by_script(&args[..*index])).map(|index| &args[index][..])
-}
-
 /// Returns `true` if `words` end like `bash -e -c`.
-fn is_followed_by_script(words: &[Vec<u8>]) -> bool {
+pub(super) fn is_followed_by_script(words: &[Vec<u8>]) -> bool {
     let [before @ .., option] = words else { return false };
     let is_shell = |word: &Vec<u8>| word.ends_with(b"sh") && !word.ends_with(b".sh");
     option.starts_with(b"-") && option.ends_with(b"c") && before.iter().rev().take(MAX_SHELL_OPTIONS + 1).any(is_shell)
@@ -157,22 +135,24 @@ fn remove_star_operators(mut script: Vec<u8>) -> Vec<u8> {
 
 /// What a script does with a word.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Role {
+pub(super) enum Role {
     Argument,
     /// The word follows `>`.
     Replaced,
     /// The word follows `>>`.
     Appended,
+    /// The word is an operator or a newline, which ends a command.
+    Separator,
 }
 
-/// Like [`split_with_roles`], without the targets of output redirections.
+/// Like [`split_with_roles`], with only the arguments.
 fn split(script: &[u8], separators: &[u8]) -> Vec<Vec<u8>> {
     let words = split_with_roles(script, separators).into_iter();
     words.filter(|(role, _)| *role == Role::Argument).map(|(_, word)| word).collect()
 }
 
 /// Splits a script into glob patterns, at whitespace and `separators` outside quotes.
-fn split_with_roles(script: &[u8], separators: &[u8]) -> Vec<(Role, Vec<u8>)> {
+pub(super) fn split_with_roles(script: &[u8], separators: &[u8]) -> Vec<(Role, Vec<u8>)> {
     let mut words = Vec::new();
     let mut word = Vec::new();
     let mut role = Role::Argument;
@@ -185,11 +165,15 @@ fn split_with_roles(script: &[u8], separators: &[u8]) -> Vec<(Role, Vec<u8>)> {
             b'\\' => word.extend(escape_glob(bytes.next().filter(|next| *next != b'\n').as_slice())),
             b'#' if word.is_empty() => {
                 bytes.find(|next| *next == b'\n');
+                words.push((Role::Separator, b"\n".to_vec()));
             }
             _ if byte.is_ascii_whitespace() || separators.contains(&byte) => {
                 let word = std::mem::take(&mut word);
                 if !word.is_empty() {
                     words.push((std::mem::replace(&mut role, Role::Argument), word));
+                }
+                if b";&|()\n".contains(&byte) {
+                    words.push((Role::Separator, vec![byte]));
                 }
                 role = match (byte, role) {
                     (b'>', Role::Argument) => Role::Replaced,
@@ -212,14 +196,6 @@ fn split_with_roles(script: &[u8], separators: &[u8]) -> Vec<(Role, Vec<u8>)> {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn appended_paths_are_those_that_are_not_replaced_first() {
-        let appended = "a >> 1; b 2>>'2 x' >> ./3; sort 3; [ -f 4 ] || c > 4; d >> 4; e | tee -a 5";
-        let others = "f > ./6; g >> 6; h >> *.log; echo '>> 7' | tee 8";
-        let paths = appended_paths(format!("{appended}; {others}").as_bytes());
-        assert_eq!(paths, [&b"1"[..], b"2 x", b"3", b"4", b"5"]);
-    }
 
     #[test]
     fn finds_files_that_are_read_but_not_those_that_are_written() {
