@@ -63,20 +63,23 @@ fn take_snapshot(
 }
 
 /// Gives the notices of [`take_initial_snapshot`]. A missing input is only a warning: it may exist when the batch runs.
-pub(crate) fn describe_without_snapshot(batch: &Batch, frontend: &dyn Frontend) {
+pub(crate) fn describe_without_snapshot(batch: &Batch, frontend: &dyn Frontend) -> Result<(), Error> {
     let mut described_sets = Vec::new();
     for job in batch.jobs.iter().filter(|job| job.has_shared_inputs()) {
         if described_sets.contains(&(&job.sync, &job.shared_inputs)) {
             continue;
         }
         described_sets.push((&job.sync, &job.shared_inputs));
-        let result = list_sendable_inputs(batch, job);
-        for line in
-            result.map_or_else(|error| vec![format!("warning: {error}")], |files| describe_shared_files(job, &files))
-        {
+        let lines = match list_sendable_inputs(batch, job) {
+            Ok(files) => describe_shared_files(job, &files),
+            Err(error @ (InputError::Credentials(_) | InputError::HomeDirectory(_))) => return Err(error.into()),
+            Err(error) => vec![format!("warning: {error}")],
+        };
+        for line in lines {
             frontend.notice(batch, &line);
         }
     }
+    Ok(())
 }
 
 fn list_sendable_inputs(batch: &Batch, job: &Job) -> Result<SharedFiles, InputError> {

@@ -93,7 +93,7 @@ impl NewBatch {
 /// Gives the notices that starting `batch` would give, without storing anything.
 pub fn check(batch: &Batch, options: &StartOptions<'_>, frontend: &dyn Frontend) -> Result<(), Error> {
     inspect(batch, &BatchStore::locate(options.batch_dir)?, options, frontend)?;
-    inputs::describe_without_snapshot(batch, frontend);
+    inputs::describe_without_snapshot(batch, frontend)?;
     // Other problems with an environment show only while it is installed.
     let mut warnings = BTreeSet::new();
     for job in &batch.jobs {

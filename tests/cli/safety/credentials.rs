@@ -61,6 +61,14 @@ fn sync_refuses_the_home_directory_unless_all_hosts_are_local() {
 }
 
 #[test]
+fn check_fails_at_credentials_like_a_run() {
+    let env = env_with_hosts(&["alpha"]);
+    env.write(".env", "TOKEN=canary\n");
+    write_batch_file(&env, "[[job]]\nname = 'a'\nshell = 'true'\nsync = true\n");
+    env.run_titan("batch --check --cluster c.toml b.toml").assert_exit_code(2).assert_stderr_contains(".env");
+}
+
+#[test]
 fn local_batch_is_checked_when_a_resume_gives_it_a_remote_host() {
     let env = env_with_hosts(&["alpha"]);
     env.write(".env", "TOKEN=canary\n");

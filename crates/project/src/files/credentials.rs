@@ -64,6 +64,7 @@ const CREDENTIAL_PATTERNS: &[&str] = &[
 const MAX_KEY_FILE_BYTES: u64 = 32 << 10;
 /// A smaller file cannot hold one.
 const MIN_KEY_FILE_BYTES: u64 = 32;
+const PEM_START: &[u8] = b"-----BEGIN ";
 /// The `--exclude` pattern with which `--sync` sends nothing, and only downloads what tasks write.
 const EXCLUDE_ALL: &str = "/*";
 
@@ -149,13 +150,27 @@ fn has_secret(path: &Path, contents: &[u8]) -> bool {
     let contains = |text: &str| memmem::find(contents, text.as_bytes()).is_some();
     // Text that only mentions a header, such as a parser or a manual, has no line that starts with it.
     let starts_key = |line: &[u8]| {
-        let is_pem_key = line.starts_with(b"-----BEGIN ") && memmem::find(line, b"PRIVATE KEY").is_some();
+        let is_pem_key = line.starts_with(PEM_START) && memmem::find(line, b"PRIVATE KEY").is_some();
         is_pem_key || line.starts_with(b"PuTTY-User-Key-File-") || line.starts_with(b"AGE-SECRET-KEY-")
     };
     let is_service_account = contains("\"private_key\"") && contains("-----BEGIN PRIVATE KEY-----\\n");
     // A project's `.npmrc` often has only settings, or takes its token from the environment.
-    let has_npm_token = path.ends_with(".npmrc") && contains("_auth") && !contains("=${");
-    contents.split(|byte| *byte == b'\n').any(starts_key) || is_service_account || has_npm_token
+    let has_npm_token = path.ends_with(".npmrc") && (contains("_auth") || contains("_password")) && !contains("=${");
+    let has_embedded_key = memmem::find_iter(contents, PEM_START).any(|offset| starts_with_key(&contents[offset..]));
+    contents.split(|byte| *byte == b'\n').any(starts_key) || has_embedded_key || is_service_account || has_npm_token
+}
+
+/// Returns true for the header of a private key that is followed by a line of Base64, however the text around it is
+/// indented or quoted, as in YAML or in a shell variable.
+fn starts_with_key(text: &[u8]) -> bool {
+    const MAX_HEADER_BYTES: usize = 48;
+    /// This spans the attributes of an encrypted key, and the first line after them.
+    const SEARCHED_BYTES: usize = 320;
+    const MIN_BASE64_LINE_BYTES: usize = 60;
+    let prefix = |length: usize| &text[..length.min(text.len())];
+    let mut runs = prefix(SEARCHED_BYTES).split(|byte| !byte.is_ascii_alphanumeric() && !b"+/".contains(byte));
+    memmem::find(prefix(MAX_HEADER_BYTES), b"PRIVATE KEY").is_some()
+        && runs.any(|run| run.len() >= MIN_BASE64_LINE_BYTES)
 }
 
 #[cfg(test)]
@@ -195,6 +210,10 @@ mod tests {
         {
             assert!(is_refused(name, contents), "{name}");
         }
+        let (header, body) = ("-----BEGIN EC PRIVATE KEY-----", "MHcC+/AQ".repeat(8));
+        assert!(is_refused("values.yaml", &format!("tls:\n  key: |\n    {header}\n    {body}\n")));
+        assert!(is_refused("settings.sh", &format!("KEY=\"{header}\\n{body}\\n\"")));
+        assert!(!is_refused("README.md", &format!("A key looks like this:\n\n    {header}\n    MHcC...\n")));
         let parser = "const HEADER = '-----BEGIN RSA PRIVATE KEY-----';";
         let public_key = "-----BEGIN PUBLIC KEY-----\nMFkwEwYHKoZIzj0CAQ\n";
         for (name, contents) in [("parse.js", parser), ("key.pem", public_key), ("test_tls.py", KEY)] {
