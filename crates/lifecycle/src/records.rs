@@ -7,6 +7,7 @@ use std::path::PathBuf;
 
 use titan_config::Error;
 use titan_project::reuse::record::Record;
+use titan_project::reuse::record::edits::ProjectOutputs;
 use titan_project::reuse::record::store::{self, ProjectLocation, RecordStore};
 use titan_spec::batch::{Batch, BatchKind, Job};
 use titan_store::specification::reject_legacy;
@@ -60,14 +61,14 @@ pub(crate) fn open_for_start(
     let Some((record, location)) = open(batch, store, is_needed, frontend).zip(ProjectLocation::of_batch(batch)) else {
         return Ok(None);
     };
-    let mut edits = record.edited_outputs(&batch.root);
-    if !edits.is_empty() {
-        with_records(store, frontend, |records| {
-            records.remove_outputs_of_other_files(&location, &mut edits);
-            Ok(())
-        });
+    let mut edits = ProjectOutputs::new(&record, &[]).edited_outputs(&batch.root);
+    // Another batch file of the project may have written the same paths. Its record can be large.
+    if !edits.is_empty() || record.lacks_jobs_of(batch) {
+        let others = with_records(store, frontend, |records| Ok(records.load_others(&location))).unwrap_or_default();
+        let outputs = ProjectOutputs::new(&record, &others);
+        edits = outputs.edited_outputs(&batch.root);
+        outputs.check_edits(batch, &edits)?;
     }
-    record.check_edits(batch, &edits)?;
     if let BatchKind::File(file) = &mut batch.kind {
         file.edited_outputs = edits;
     }

@@ -9,7 +9,7 @@
 //!
 //! The encoding is the record's format. A change needs a new number in [`store`].
 
-mod edits;
+pub mod edits;
 mod merge;
 pub mod store;
 #[cfg(test)]

@@ -37,18 +37,37 @@ impl Diagnostic for EditedOutputsError {
     }
 }
 
+/// What the batch files of a project have written, according to their records.
+pub struct ProjectOutputs<'a> {
+    records: Vec<&'a Record>,
+    /// The entries of each path, in the order of `records`.
+    written: BTreeMap<&'a [u8], Vec<&'a WrittenFile>>,
+}
+
 impl Record {
-    /// Returns the files that tasks have created, and that now have contents which no task wrote.
-    pub fn edited_outputs(&self, root: &Path) -> Vec<EditedOutput> {
-        let created_files = self.written.iter().filter(|(_, file)| file.was_created);
-        let find_edit = |(path, file): (&Vec<u8>, &WrittenFile)| {
-            Some(EditedOutput { blob: file.edited_blob(&root.join(path_from_bytes(path)))?, path: path.clone() })
-        };
-        created_files.filter_map(find_edit).collect()
+    /// Returns true if `batch` has a job with outputs that has not run yet, and may have come from another batch file.
+    pub fn lacks_jobs_of(&self, batch: &Batch) -> bool {
+        batch.jobs.iter().any(|job| job.has_output_files() && !self.jobs.contains_key(&job.name))
+    }
+}
+
+impl<'a> ProjectOutputs<'a> {
+    pub fn new(own_record: &'a Record, other_records: &'a [Record]) -> Self {
+        let records: Vec<&Record> = std::iter::once(own_record).chain(other_records).collect();
+        let mut written: BTreeMap<&[u8], Vec<&WrittenFile>> = BTreeMap::new();
+        for (path, file) in records.iter().flat_map(|record| &record.written) {
+            written.entry(path).or_default().push(file);
+        }
+        Self { records, written }
     }
 
-    pub(super) fn has_written(&self, edit: &EditedOutput) -> bool {
-        self.written.get(&edit.path).is_some_and(|file| file.has_version(edit.blob))
+    /// Returns the files that tasks have created, and that now have contents which no task wrote.
+    pub fn edited_outputs(&self, root: &Path) -> Vec<EditedOutput> {
+        let created_files = self.written.iter().filter(|(_, entries)| entries.iter().any(|file| file.was_created));
+        let find_edit = |(path, entries): (&&[u8], &Vec<&WrittenFile>)| {
+            Some(EditedOutput { blob: edited_blob(entries, &root.join(path_from_bytes(path)))?, path: path.to_vec() })
+        };
+        created_files.filter_map(find_edit).collect()
     }
 
     /// Fails if a job of `batch` declares one of the `edits` as an output, unless `--force` names the job or its
@@ -58,7 +77,7 @@ impl Record {
     pub fn check_edits(&self, batch: &Batch, edits: &[EditedOutput]) -> Result<(), EditedOutputsError> {
         let user_edits = edits.iter().filter(|edit| !self.may_be_edit_of_task(&batch.root, &edit.path));
         let edited_paths: BTreeMap<&[u8], &str> =
-            user_edits.map(|edit| (&edit.path[..], self.written[&edit.path].job.as_str())).collect();
+            user_edits.map(|edit| (&edit.path[..], self.written[&edit.path[..]][0].job.as_str())).collect();
         if edited_paths.is_empty() {
             return Ok(());
         }
@@ -79,29 +98,28 @@ impl Record {
     /// Returns true if the file changed during a run with a task that declares no outputs, and so may have edited it.
     fn may_be_edit_of_task(&self, root: &Path, path: &[u8]) -> bool {
         let Ok(metadata) = root.join(path_from_bytes(path)).symlink_metadata() else { return false };
-        let mut tasks = self.jobs.values().flat_map(|job| &job.tasks).filter(|task| task.may_have_edited_files());
+        let jobs = self.records.iter().flat_map(|record| record.jobs.values());
+        let mut tasks = jobs.flat_map(|job| &job.tasks).filter(|task| task.may_have_edited_files());
         tasks.any(|task| (task.run.started_at_ms..=task.recorded_at_ms).contains(&changed_at_ms(&metadata)))
     }
 }
 
-impl WrittenFile {
-    /// Returns the hash of the file at `path`, unless it is missing or has contents that a task wrote.
-    fn edited_blob(&self, path: &Path) -> Option<BlobId> {
-        let metadata = path.metadata().ok().filter(|metadata| metadata.is_file() && metadata.size() > 0)?;
-        // Hashing every output would take as long as many tasks do.
-        let is_untouched = self.versions.iter().any(|version| {
-            let has_same_mtime = version.attributes.is_some_and(|written| written.mtime_ns == mtime_ns(&metadata));
-            has_same_mtime && changed_at_ms(&metadata) <= version.recorded_at_ms
-        });
-        if is_untouched {
-            return None;
-        }
-        // The output may be a symlink, or may have been written through one.
-        let blob = content_at(&path.canonicalize().ok()?).ok()?.blob()?;
-        let is_written_symlink =
-            || content_at(path).ok().and_then(CommittedContent::blob).is_some_and(|link| self.has_version(link));
-        (!self.has_version(blob) && !(path.is_symlink() && is_written_symlink())).then_some(blob)
+/// Returns the hash of the file at `path`, unless it is missing or has contents that one of its `entries` lists.
+fn edited_blob(entries: &[&WrittenFile], path: &Path) -> Option<BlobId> {
+    let has_version = |blob| entries.iter().any(|file| file.has_version(blob));
+    let metadata = path.metadata().ok().filter(|metadata| metadata.is_file() && metadata.size() > 0)?;
+    // Hashing every output would take as long as many tasks do.
+    let is_untouched = entries.iter().flat_map(|file| &file.versions).any(|version| {
+        let has_same_mtime = version.attributes.is_some_and(|written| written.mtime_ns == mtime_ns(&metadata));
+        has_same_mtime && changed_at_ms(&metadata) <= version.recorded_at_ms
+    });
+    if is_untouched {
+        return None;
     }
+    // The output may be a symlink, or may have been written through one.
+    let blob = content_at(&path.canonicalize().ok()?).ok()?.blob()?;
+    let is_written_symlink = || content_at(path).ok().and_then(CommittedContent::blob).is_some_and(has_version);
+    (!has_version(blob) && !(path.is_symlink() && is_written_symlink())).then_some(blob)
 }
 
 fn changed_at_ms(metadata: &std::fs::Metadata) -> u64 {

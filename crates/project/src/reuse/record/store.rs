@@ -16,7 +16,7 @@ use titan_blobs::archive;
 use titan_fs::{create_private_dir_all, error_with_path, parent_dir};
 use titan_proto::codec;
 use titan_proto::files::BlobId;
-use titan_spec::batch::{Batch, BatchKind, EditedOutput};
+use titan_spec::batch::{Batch, BatchKind};
 use titan_spec::output_check::canonical_path;
 use titan_spec::paths::{path_from_bytes, path_to_bytes};
 use titan_store::history::HistoryReader;
@@ -189,14 +189,12 @@ impl RecordStore {
         Ok(self.read(location)?.map(|(_, record)| record).unwrap_or_default())
     }
 
-    /// Removes those `edits` that another batch file of the project has written.
-    pub fn remove_outputs_of_other_files(&self, location: &ProjectLocation, edits: &mut Vec<EditedOutput>) {
+    /// Returns the readable records of the project's other batch files.
+    pub fn load_others(&self, location: &ProjectLocation) -> Vec<Record> {
         let is_other_file =
             |other: ProjectIdentity| other.location.root == location.root && other.location != *location;
         let paths = list_paths(&self.dir).into_iter().filter(|path| read_identity(path).is_ok_and(is_other_file));
-        for (_, record) in paths.flat_map(|path| read_file(&path)) {
-            edits.retain(|edit| !record.has_written(edit));
-        }
+        paths.flat_map(|path| read_file(&path)).map(|(_, record)| record).collect()
     }
 
     /// Adds a batch to the record of `location`. Without the specification, the rows of its tasks are unknown.
