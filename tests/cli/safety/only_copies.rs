@@ -93,6 +93,27 @@ fn appending_to_a_declared_output_keeps_its_rows() {
 }
 
 #[test]
+fn append_is_found_after_cd_and_in_a_nested_shell() {
+    let env = env_with_hosts(&["alpha"]);
+    env.write("sub/log", "old\n");
+    for script in ["cd sub; echo {} >> log", "sh -c \"echo {} >> sub/log\"", "echo {} | tee --append sub/log"] {
+        env.run_sh(&format!("$titan map --cluster c.toml -o sub/log -s '{script}' ::: new")).assert_exit_code(0);
+    }
+    assert_eq!(env.read_text("sub/log"), "old\nnew\nnew\nnew\n");
+}
+
+#[test]
+fn value_may_name_the_output_of_an_earlier_run_unless_the_command_reads_it() {
+    let env = env_with_hosts(&["alpha"]);
+    for _ in 0..2 {
+        env.run_sh("$titan map --cluster c.toml -o {} -s 'echo row > {}' ::: out").assert_exit_code(0);
+    }
+    let output = env.run_sh("$titan map --cluster c.toml -o {} -s 'sort {} > t; mv t {}' ::: out");
+    output.assert_exit_code(2).assert_stderr_contains("-i {}");
+    assert_eq!(env.read_text("out"), "row\n");
+}
+
+#[test]
 fn reuse_does_not_repeat_an_append() {
     let env = TestEnv::new();
     write_batch_file(&env, "[[job]]\nname = 'add'\nshell = 'echo row >> out/rows.csv'\noutputs = ['out/rows.csv']\n");
@@ -120,6 +141,19 @@ fn edited_output_stops_the_batch_unless_its_job_is_forced() {
     env.run_titan("batch b.toml --force label").assert_exit_code(0);
     assert_eq!(env.read_text("labels.txt"), "draft\n");
     assert_eq!(fs::read(latest_batch_dir(&env).join("replaced/labels.txt")).unwrap(), b"a week of corrections\n");
+}
+
+#[test]
+fn edited_output_stops_a_copy_of_its_batch_file() {
+    let env = TestEnv::new();
+    write_batch_file(&env, &format!("{LABEL_JOB}outputs = ['labels.txt']\n"));
+    env.run_sh("$titan batch b.toml && cp b.toml c.toml && cp b.toml d.toml && $titan batch c.toml")
+        .assert_exit_code(0);
+    env.write("labels.txt", "a week of corrections\n");
+    for file in ["c.toml", "d.toml"] {
+        env.run_titan(&format!("batch {file}")).assert_exit_code(2).assert_stderr_contains("--force label");
+    }
+    assert_eq!(env.read_text("labels.txt"), "a week of corrections\n");
 }
 
 #[test]

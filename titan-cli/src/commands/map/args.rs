@@ -229,8 +229,7 @@ pub(crate) struct FileOptions {
     /// as PATH. In the command, an absolute path of such a file names the task's copy
     #[arg(short = 'i', long = "input", aliases = ["transferfile", "tf"], value_name = "PATTERN")]
     pub(crate) inputs: Vec<OsString>,
-    /// File, directory or glob to download from each completed task; a missing output fails the task. Allows two attempts of
-    /// a task at once, unless --rerun lost is set
+    /// File, directory or glob to download from each completed task; a missing output fails the task
     #[arg(short = 'o', long = "output", alias = "return", value_name = "PATTERN")]
     pub(crate) outputs: Vec<OsString>,
     /// Shorthand for -i {} -o PATTERN: upload each value as a file and download PATTERN

@@ -9,12 +9,15 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
 use titan_config::cluster::ConnectionMethod;
+use titan_config::templates::shell::words::named_paths;
 use titan_config::text::printable;
 use titan_config::values::combine::ValueRow;
 use titan_engine::tasks::command::task_files;
 use titan_project::files::listing::InputFile;
 use titan_project::files::{TaskFiles, listing};
 use titan_project::snapshot::list_shared_inputs;
+use titan_proto::files::escape_glob;
+use titan_spec::batch::job::expand_command;
 use titan_spec::batch::{Batch, Job};
 
 use crate::exit::{self, CliError};
@@ -56,6 +59,7 @@ pub(super) fn check(
         path.is_file()
             && !declared_inputs.iter().any(|input| input.task_path == task_path || input.local_path == canonical_path)
     };
+    let is_output = |arg: &[u8]| files.outputs.iter().any(|output| output.pattern.covers(arg.trim_prefix(b"./")));
     let undeclared_error = |arg: &[u8], option: &str| {
         let arg = printable(&String::from_utf8_lossy(arg));
         let message = if job.sync.is_some() {
@@ -74,8 +78,10 @@ pub(super) fn check(
     };
     // If all hosts are local, do not check the value: even if it matches a file, it may be intended only as a name.
     if !remote_host_names.is_empty()
-        && let Some(value) = first_values.and_then(|values| values.first())
+        && let Some(values) = first_values
+        && let Some(value) = values.first()
         && is_undeclared_file(value)
+        && !(is_output(value) && is_only_written(job, values, value))
     {
         return undeclared_error(value, "-i {}");
     }
@@ -95,4 +101,11 @@ pub(super) fn check(
         return undeclared_error(program, &format!("--base {}", printable(&String::from_utf8_lossy(program))));
     }
     Ok(())
+}
+
+/// Returns true if the command names `path` only after `>`. The local file is then usually the output of an earlier run.
+fn is_only_written(job: &Job, values: &ValueRow, path: &[u8]) -> bool {
+    let args = expand_command(&job.run, job.interpreter.as_ref(), values, /* task number */ 1);
+    let args: Vec<Vec<u8>> = args.into_iter().map(|arg| arg.text).collect();
+    !named_paths(&args).contains(&escape_glob(path))
 }
