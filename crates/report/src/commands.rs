@@ -4,7 +4,7 @@ use titan_config::templates::shell;
 use titan_spec::batch::JobValues;
 use titan_spec::batch::command_line::command_line;
 use titan_spec::paths::path_to_bytes;
-use titan_store::hints::standalone_rerun_command;
+use titan_store::hints::{HIDDEN_VALUE, standalone_rerun_command};
 use titan_store::history::{BatchHistory, TaskView};
 
 /// Returns the command that a task runs, quoted for `sh`. Returns `None` for a task of a kernel, and for one
@@ -33,7 +33,7 @@ pub(super) fn rerun_command(history: &BatchHistory, task: &TaskView<'_>) -> Opti
     // Redact the values of environment variables, which may be passwords.
     let variables = history.job(task.task.job)?.env.iter();
     let assignments: String =
-        variables.map(|variable| format!("{}=… ", String::from_utf8_lossy(&variable.name))).collect();
+        variables.map(|variable| format!("{}={HIDDEN_VALUE} ", String::from_utf8_lossy(&variable.name))).collect();
     let working_dir = shell::join_quoted(&[path_to_bytes(&batch.working_dir).to_vec()]);
     Some(format!("cd {} && {assignments}{}", String::from_utf8_lossy(&working_dir), task_command(history, task)?))
 }

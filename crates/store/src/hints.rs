@@ -58,21 +58,22 @@ pub fn standalone_rerun_command(batch: &Batch, job_or_task: &str) -> Option<Stri
     Some(format!("cd {} && titan batch{arguments}", quote_path_for_message(&batch.working_dir)))
 }
 
-/// Hides the value in an argument of `file` if it may be a password, because the reader may be someone else.
-fn redact_argument(file: &BatchFileInfo, arg: &str) -> String {
+/// Stands for a secret in a suggested command. A shell fails at it, so a pasted command cannot run with a wrong value.
+pub const HIDDEN_VALUE: &str = "<hidden-value>";
+
+/// Quotes an argument of `file`, and hides its value if that may be a password, because the reader may be someone else.
+fn format_argument(file: &BatchFileInfo, arg: &str) -> String {
     match arg.splitn(3, '=').collect::<Vec<_>>()[..] {
-        [option, name, _] if option == "--env" || file.private_variables.contains(name) => format!("{option}={name}=…"),
-        _ => arg.to_owned(),
+        [option, name, _] if option == "--env" || file.private_variables.contains(name) => {
+            format!("{option}={}={HIDDEN_VALUE}", quote_for_message(name.as_bytes()))
+        }
+        _ => quote_for_message(arg.as_bytes()),
     }
 }
 
 fn rerun_arguments(batch: &Batch, option: &str, job_or_task: &str) -> Option<String> {
     let BatchKind::File(file) = &batch.kind else { return None };
-    let arguments: String = file
-        .arguments
-        .iter()
-        .map(|arg| format!(" {}", quote_for_message(redact_argument(file, arg).as_bytes())))
-        .collect();
+    let arguments: String = file.arguments.iter().map(|arg| format!(" {}", format_argument(file, arg))).collect();
     Some(format!(
         "{}{arguments} {option} {} {}",
         batch.host_request.as_ref().map(StoredHostRequest::format_options).unwrap_or_default(),

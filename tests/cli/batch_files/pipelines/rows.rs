@@ -35,7 +35,9 @@ fn variables_are_quoted_and_repeated_in_the_rerun_hint() {
     );
     assert_eq!(printed(&env, "--env E=new"), "1 plain plain new");
     let output = env.run_sh("$titan batch b.toml --env E=e --set n=2 --set 'text=a  $b;'").assert_exit_code(1);
-    assert_eq!(env.run_hint(&output.hint("--only")).stdout_text(), "2 a  $b; a  $b; e\n");
+    let hint = output.hint("--only");
+    assert_eq!(env.run_hint(&hint).assert_stderr_contains("hidden-value").stdout_text(), "");
+    assert_eq!(env.run_hint(&hint.replace("<hidden-value>", "e")).stdout_text(), "2 a  $b; a  $b; e\n");
     env.run_titan("batch b.toml --set m=2").assert_exit_code(2).assert_stderr_contains("unknown variable 'm'");
 }
 
