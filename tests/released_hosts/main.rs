@@ -4,36 +4,44 @@
 //! Each host of a detached batch runs a daemon. One daemon, the *leader*, schedules the tasks, and the others are
 //! *followers*. A *viewer* is a running `titan attach`.
 
-mod raft_releases;
-mod release_0_2;
 mod reuse;
 
 use std::fs;
 use std::path::PathBuf;
 
 use rustix::process::Signal;
+use titan_tests::test_env::batches::{kill_titan, read_stdout, spawn_titan, task_start_counts};
 use titan_tests::test_env::process::send_signal;
 use titan_tests::test_env::shell_hosts::{
-    THREE_HOSTS, assert_each_ran_once, blocking_task_script, spawn_viewer, wait_for_leader, wait_for_started_tasks,
-    wait_for_status, wait_for_task_counts, write_shell_cluster,
+    THREE_HOSTS, assert_each_ran_once, blocking_task_script, spawn_viewer, unblock_matching_tasks, wait_for_leader,
+    wait_for_started_tasks, wait_for_status, write_shell_cluster,
 };
 use titan_tests::test_env::{TestEnv, TestProcess, WAIT_TIMEOUT};
 use titan_tests::testbed::wait_until;
 
 /// Environment variable with the directory that contains the `titan-VERSION` executables.
 const RELEASES_DIR_ENV_VAR: &str = "TITAN_TEST_RELEASES";
-const RELEASES: [&str; 4] =
-    [release_0_2::VERSION, raft_releases::VERSIONS[0], raft_releases::VERSIONS[1], raft_releases::VERSIONS[2]];
 /// Number of tasks in the batch of [`start_detached_batch`].
 const TASK_COUNT: usize = 5;
 const EXPECTED_STDOUT: &str = "1\n2\n3\n4\n5\n";
 
+fn releases_dir() -> String {
+    std::env::var(RELEASES_DIR_ENV_VAR)
+        .unwrap_or_else(|_| panic!("{RELEASES_DIR_ENV_VAR} is not set; run: .ci/full released"))
+}
+
+/// Returns the versions from `oldest` on whose executables have been built.
+fn releases(oldest: &str) -> Vec<String> {
+    let names = fs::read_dir(releases_dir()).unwrap().map(|entry| entry.unwrap().file_name().into_string().unwrap());
+    let mut versions: Vec<String> = names.filter_map(|name| name.strip_prefix("titan-").map(str::to_owned)).collect();
+    versions.retain(|version| version.as_str() >= oldest);
+    assert!(!versions.is_empty());
+    versions
+}
+
 /// Returns the path of a release's executable, quoted for the shell.
-#[track_caller]
 fn release_executable(version: &str) -> String {
-    let directory = std::env::var(RELEASES_DIR_ENV_VAR)
-        .unwrap_or_else(|_| panic!("{RELEASES_DIR_ENV_VAR} is not set; run: .ci/full released"));
-    format!("'{directory}/titan-{version}'")
+    format!("'{}/titan-{version}'", releases_dir())
 }
 
 /// Runs a release's executable, and returns the batch ID that it prints.
@@ -52,8 +60,17 @@ fn start_detached_batch(env: &TestEnv, version: &str) -> String {
     // The first query may upload the current executable to the hosts. On a busy machine, the upload exceeds the timeout
     // of `titan status`, so run `titan export` before the next line polls the status.
     env.run_titan(&format!("export {batch_id}")).assert_exit_code(0);
-    wait_for_task_counts(env, 2, 3);
+    wait_for_started_tasks(env, TASK_COUNT);
+    wait_for_status(env, "the completed tasks are shown", |status| {
+        status["tasks"]["completed"].as_u64() >= Some(visible_results(version) as u64)
+    });
     batch_id
+}
+
+/// Returns how many of the two completed tasks a running batch is sure to show. Titan 0.2.0 marks a record as committed
+/// only when it writes the next one.
+fn visible_results(version: &str) -> usize {
+    if version == "0.2.0" { 1 } else { 2 }
 }
 
 /// Returns the state directories of all host daemons. Titan 0.2.0 calls their parent directory `deputies`.
@@ -93,14 +110,19 @@ fn assert_outputs_downloaded(env: &TestEnv) {
 
 #[test]
 fn batch_can_be_inspected_attached_and_downloaded() {
-    for version in RELEASES {
+    for version in &releases("0.2.0") {
         let env = TestEnv::new();
         let batch_id = start_detached_batch(&env, version);
         assert_eq!(daemon_dirs(&env).len(), THREE_HOSTS.len());
-        assert!(env.run_titan(&format!("logs {batch_id} 2")).assert_exit_code(0).stdout_text().contains('2'));
         let rows = env.run_titan(&format!("export --json {batch_id}")).assert_exit_code(0).json_lines();
-        assert_eq!(rows.iter().filter(|row| row["state"] == "COMPLETED").count(), 2);
+        let completed: Vec<_> = rows.iter().filter(|row| row["state"] == "COMPLETED").collect();
+        assert!((visible_results(version)..=2).contains(&completed.len()), "{rows:?}");
+        let task = completed[0]["id"].as_str().unwrap();
+        assert!(env.run_titan(&format!("logs {batch_id} {task}")).assert_exit_code(0).stdout_text().contains(task));
         env.run_titan(&format!("report {batch_id} -o report.html")).assert_exit_code(0);
+        for command in [format!("pause {batch_id}"), format!("cancel {batch_id} 3"), format!("add {batch_id} 6")] {
+            env.run_titan(&command).assert_exit_code(2).assert_stderr_contains("can only be read or cancelled");
+        }
         let viewer = spawn_viewer(&env);
         env.unblock_tasks();
         assert_each_ran_once(&env, TASK_COUNT, &viewer.wait().assert_exit_code(0).stdout_text());
@@ -111,7 +133,7 @@ fn batch_can_be_inspected_attached_and_downloaded() {
 
 #[test]
 fn cancel_works_while_viewer_is_attached() {
-    for version in RELEASES {
+    for version in &releases("0.2.0") {
         let env = TestEnv::new();
         let batch_id = start_detached_batch(&env, version);
         let viewer = spawn_viewer(&env);
@@ -122,12 +144,12 @@ fn cancel_works_while_viewer_is_attached() {
 }
 
 #[test]
-fn daemons_restart_after_reboot() {
-    for version in RELEASES {
+fn attach_finishes_the_batch_after_a_reboot() {
+    for version in &releases("0.2.0") {
         let env = TestEnv::new();
         let batch_id = start_detached_batch(&env, version);
         simulate_reboot(&env);
-        // `titan clean` must not remove anything that the daemons need to restart.
+        // `titan clean` must not remove anything that the batch needs.
         env.run_titan("clean --cluster c.toml");
         env.unblock_tasks();
         assert_eq!(env.run_titan(&format!("attach {batch_id}")).assert_exit_code(0).stdout_text(), EXPECTED_STDOUT);
@@ -138,7 +160,7 @@ fn daemons_restart_after_reboot() {
 
 #[test]
 fn another_machine_can_download_batch_from_follower() {
-    for version in RELEASES {
+    for version in &releases("0.2.0") {
         let env = TestEnv::new();
         let batch_id = start_detached_batch(&env, version);
         let leader = wait_for_leader(&env);
@@ -150,7 +172,7 @@ fn another_machine_can_download_batch_from_follower() {
         let viewer = TestProcess::spawn(
             other_env.titan_command(&format!("attach {batch_id} --hosts remote")).env("TITAN_CLUSTER", "c.toml"),
         );
-        wait_for_status(&other_env, "two tasks are completed", |status| status["tasks"]["completed"] == 2);
+        wait_for_status(&other_env, "a task is completed", |status| status["tasks"]["completed"].as_u64() >= Some(1));
         env.unblock_tasks();
         assert_eq!(viewer.wait().assert_exit_code(0).stdout_text(), EXPECTED_STDOUT);
         // The original machine can still download the results.
@@ -160,38 +182,71 @@ fn another_machine_can_download_batch_from_follower() {
 }
 
 #[test]
-fn service_update_uploads_new_input_files() {
-    for release in RELEASES {
+fn reading_a_finished_batch_stops_its_old_replicas() {
+    for version in &releases("0.2.0") {
         let env = TestEnv::new();
-        write_shell_cluster(&env, &THREE_HOSTS, 1);
-        let version_marker_path = env.path("started");
-        // Each version of the service has its own input file, which it copies to the marker file when it starts.
-        let write_service_version = |name: &str| {
-            env.write(name, name);
-            let command = format!("cat {name} >{}; exec sleep 1000", version_marker_path.display());
-            env.write("web.toml", format!("[[service]]\nname = 'web'\ninputs = ['{name}']\nshell = '{command}'\n"));
-        };
-        let wait_for_service_version = |name: &str| {
-            wait_until(WAIT_TIMEOUT, name, || fs::read_to_string(&version_marker_path).is_ok_and(|text| text == name));
-        };
-        write_service_version("old");
-        let batch_id = run_release(&env, release, "batch --detach --managers 3 --cluster c.toml web.toml");
-        wait_for_service_version("old");
-        write_service_version("new");
-        assert_eq!(
-            env.run_titan("batch --detach --cluster c.toml web.toml").assert_exit_code(0).stdout_text().trim(),
-            batch_id
-        );
-        wait_for_service_version("new");
-        env.run_titan(&format!("cancel {batch_id}")).assert_exit_code(0);
-        env.run_titan(&format!("attach {batch_id}")).assert_exit_code(1);
+        start_detached_batch(&env, version);
+        env.unblock_tasks();
+        wait_for_status(&env, "only the current build runs", |status| {
+            let is_old = |dir: &PathBuf| {
+                let name = dir.file_name().unwrap().to_str().unwrap();
+                env.processes().iter().any(|(_, command)| command.contains(&format!("{name} s")))
+            };
+            status["state"] == "COMPLETED" && !daemon_dirs(&env).iter().any(is_old)
+        });
+        assert_each_ran_once(&env, TASK_COUNT, &env.run_titan("attach").assert_exit_code(0).stdout_text());
+        assert_cleaned_up(&env);
+    }
+}
+
+#[test]
+fn attach_names_cancel_for_a_paused_batch_and_for_services() {
+    for version in &releases("0.3.0") {
+        let env = TestEnv::new();
+        let paused_batch = start_detached_batch(&env, version);
+        run_release(&env, version, &format!("pause {paused_batch}"));
+        env.write("web.toml", "[[service]]\nname = 'web'\nshell = 'echo listening; exec sleep 1000'\n");
+        let service_batch = run_release(&env, version, "batch --detach --managers 3 --cluster c.toml web.toml");
+        wait_until(WAIT_TIMEOUT, "the service has started", || {
+            env.run_titan(&format!("logs {service_batch} web")).stdout_text().contains("listening")
+        });
+        for batch_id in [paused_batch, service_batch] {
+            let output = env.run_titan(&format!("attach {batch_id}")).assert_exit_code(2);
+            env.run_hint(&output.hint("titan cancel")).assert_exit_code(0);
+            env.run_titan(&format!("attach {batch_id}")).assert_exit_code(1);
+        }
+        assert_cleaned_up(&env);
+    }
+}
+
+#[test]
+fn resume_stops_the_old_agents_and_collects_their_results() {
+    for version in &releases("0.5.0") {
+        let env = TestEnv::new();
+        write_shell_cluster(&env, &["alpha"], 2);
+        let script = format!("{}; touch {}-{{}}", blocking_task_script(&env, 0), env.path("done").display());
+        let command = format!("{} map --cluster c.toml -k -s '{script}' ::: 1 2", release_executable(version));
+        let titan = spawn_titan(&env, &command);
+        wait_for_started_tasks(&env, 2);
+        kill_titan(titan);
+        unblock_matching_tasks(&env, "1");
+        wait_until(WAIT_TIMEOUT, "the first task has exited", || {
+            env.path("done-1").exists() && env.processes().iter().all(|(_, command)| !command.contains("echo 1"))
+        });
+        let resumed = spawn_titan(&env, "$titan resume");
+        wait_until(WAIT_TIMEOUT, "the second task has started again", || {
+            task_start_counts(&env).into_values().eq([1, 2])
+        });
+        env.unblock_tasks();
+        resumed.wait().assert_exit_code(0);
+        assert_eq!(read_stdout(&env), "1\n2\n");
         assert_cleaned_up(&env);
     }
 }
 
 #[test]
 fn locally_detached_batch_can_be_cancelled() {
-    for version in RELEASES {
+    for version in &releases("0.3.0") {
         let env = TestEnv::new();
         let batch_id =
             run_release(&env, version, &format!("map --detach -s '{}' ::: 1", blocking_task_script(&env, 0)));

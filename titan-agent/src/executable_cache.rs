@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use titan_fs::cache::{self, CacheEntry};
 use titan_fs::private_dir;
-use titan_platform::{bundle, directories, executable};
+use titan_platform::{bundle, executable};
 
 /// File name prefix of a cached agent executable. The rest of the name is the executable's hash.
 const AGENT_PREFIX: &str = "agent-";
@@ -25,31 +25,13 @@ pub(crate) fn prune_cache() {
     if let (Some(dir), Some(name)) = (current_exe.parent(), current_exe.file_name())
         && is_agent_name(name)
         && private_dir::is_private(dir)
-        && !has_legacy_daemon()
     {
         prune(dir, name);
     }
 }
 
-/// Returns the paths of the agents in all of the current user's cache directories.
-pub fn cached_agents() -> Vec<PathBuf> {
-    let entries = cache::existing_dirs().flat_map(fs::read_dir).flatten().flatten();
-    entries.filter(|entry| is_agent_name(&entry.file_name())).map(|entry| entry.path()).collect()
-}
-
-/// Returns the existing directories under which Titan 0.2.0 stored the state of its host daemons.
-pub fn legacy_daemon_roots() -> impl Iterator<Item = PathBuf> {
-    let fallback = format!("/var/tmp/titan-deputies-{}", rustix::process::geteuid().as_raw());
-    let preferred = directories::state().map(|state_home| state_home.join("titan/deputies"));
-    let fallback = Some(PathBuf::from(fallback)).filter(|root| private_dir::is_private(root));
-    preferred.filter(|root| root.is_dir()).into_iter().chain(fallback)
-}
-
 /// Lists the agents in `dir` that were uploaded more than `min_age` ago and are not running on this machine.
 pub(crate) fn list_unused(dir: &Path, min_age: Duration) -> Vec<CacheEntry> {
-    if has_legacy_daemon() {
-        return Vec::new();
-    }
     let to_entry = |path: PathBuf| {
         let metadata = path.metadata().ok().filter(|metadata| cache::age(metadata) > min_age)?;
         // Linux refuses to open a running executable for writing. An agent with its own libraries holds a lock instead.
@@ -67,12 +49,6 @@ pub(crate) fn list_unused(dir: &Path, min_age: Duration) -> Vec<CacheEntry> {
 pub(crate) fn remove(path: &Path) {
     let _ = fs::remove_dir_all(path.with_extension(bundle::EXTENSION));
     let _ = fs::remove_file(path);
-}
-
-/// Returns true if a host daemon of Titan 0.2.0 has state on this host. After a reboot, such a daemon can only be
-/// restarted from its cached executable.
-fn has_legacy_daemon() -> bool {
-    legacy_daemon_roots().flat_map(fs::read_dir).flatten().next().is_some()
 }
 
 fn prune(dir: &Path, current_name: &OsStr) {

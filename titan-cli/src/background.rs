@@ -18,7 +18,7 @@ use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, ChildStdout, ExitStatus, Stdio};
 use std::sync::OnceLock;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, getpid, kill_process};
@@ -339,6 +339,11 @@ pub(crate) fn detach_from_terminal(batch_path: &Path, has_printed: bool) -> Resu
     let detach = || -> io::Result<()> {
         if !is_background_process() {
             return mark_direct_delivery(batch_path);
+        }
+        // A process that recovers a batch runs it twice.
+        static HAS_DETACHED: AtomicBool = AtomicBool::new(false);
+        if HAS_DETACHED.swap(true, Ordering::Relaxed) {
+            return Ok(());
         }
         // If an earlier run printed output without saving it, mark the saved output as incomplete.
         if has_printed && !batch_path.join(STDOUT_FILE).exists() {

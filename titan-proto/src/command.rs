@@ -92,7 +92,7 @@ pub struct CommandJob {
     /// creates or modifies are sent back.
     pub project: Option<ProjectId>,
     /// Identifies the job's environment, which is already installed on the host: a Python virtual environment, a conda
-    /// environment, or both. Conda environments exist since version 11.
+    /// environment, or both.
     pub environment: Option<BlobId>,
     /// Working directory of the tasks.
     pub workdir: TaskWorkdir,

@@ -30,7 +30,7 @@ pub enum AgentPlaceholder {
         port: Option<String>,
     },
     /// What makes a path in the task directory absolute: that directory and a slash. It is empty if a shell would need
-    /// quotes around it. Since version 11.
+    /// quotes around it.
     TaskDirPrefix,
 }
 

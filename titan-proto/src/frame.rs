@@ -23,7 +23,7 @@ const HEADER_BYTES: usize = 17;
 /// Maximum payload length. Every message fits into a single frame.
 pub const MAX_PAYLOAD_BYTES: usize = MAX_MESSAGE_BYTES;
 
-/// The `kind` field of a compressed frame. Since protocol version 10.
+/// The `kind` field of a compressed frame.
 const COMPRESSED_KIND: u8 = 4;
 
 /// The type of a frame's payload.
@@ -33,7 +33,7 @@ pub enum FrameKind {
     Control = 1,
     /// A chunk of a data stream, such as a task's output: the stream's ID (`u64`), followed by the data.
     Bulk = 2,
-    /// A standalone acknowledgment, which has no sequence number. Since protocol version 11, its payload may be the time
+    /// A standalone acknowledgment, which has no sequence number. Its payload may be the time
     /// at which the last bulk frame arrived, in microseconds on its receiver's clock (`u64`). Earlier versions ignore it.
     Ack = 3,
 }

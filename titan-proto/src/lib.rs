@@ -46,16 +46,5 @@ pub mod session;
 pub mod terminal;
 pub mod time;
 
-/// Version of the protocol that follows the handshake. A peer with a different version is rejected, except for an agent
-/// of one of the [`ADOPTABLE_VERSIONS`] that is already running the batch.
-pub const PROTOCOL_VERSION: u16 = 11;
-
-/// The versions that share this encoding. Each lacks the messages that are marked with a later version, such as
-/// "Since version 10". Titan 0.3.0 and 0.4.0 use version 9, and Titan 0.5.0 uses version 10.
-pub const ADOPTABLE_VERSIONS: std::ops::RangeInclusive<u16> = 9..=PROTOCOL_VERSION;
-
-/// The first version in which an agent compresses frames and continues partial transfers.
-pub const COMPRESSION_VERSION: u16 = 10;
-
-/// The first version in which an exiting agent stores its unacknowledged results.
-pub const STORED_RESULTS_VERSION: u16 = 10;
+/// Version of the protocols of agents and daemons. A peer with a different version is rejected.
+pub const PROTOCOL_VERSION: u16 = 12;

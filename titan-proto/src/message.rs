@@ -10,7 +10,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::command::{AttemptOptions, CommandJob, CommandTask, HostResources, ProcessExit};
-use crate::files::{BlobId, BlobRequest, FileEntry, FileListBlob, FileSetId};
+use crate::files::{BlobRequest, FileEntry, FileListBlob, FileSetId};
 use crate::id::{AttemptId, JobId, TaskId};
 use crate::service::ServiceEndpoint;
 
@@ -65,26 +65,24 @@ pub enum ToAgent {
     /// Changes the number of slots, without affecting running attempts.
     SetSlots { slots: u32 },
     /// Grants a lease that applies if it is longer than the configured one. It replaces any earlier grant, and outlasts
-    /// the session. Answered by [`ToManager::LeaseSet`]. Since version 10.
+    /// the session. Answered by [`ToManager::LeaseSet`].
     SetLease { lease_ms: u64 },
-    /// Closes the session like a Goodbye, but the agent stores its unacknowledged results for the next manager. Since
-    /// version 10.
+    /// Closes the session like a Goodbye, but the agent stores its unacknowledged results for the next manager.
     Exit,
     /// Asks the agent to add the output files of a job's tasks to its blob cache, because other tasks will read them.
-    /// Sent after [`ToAgent::DefineJob`]. Since version 10.
+    /// Sent after [`ToAgent::DefineJob`].
     CacheOutputs { job: JobId },
-    /// Lets the agent compress its frames while the link is slow. Since version 10.
+    /// Lets the agent compress its frames while the link is slow.
     EnableCompression,
     /// Defines a file set by a blob that holds its encoded entries, in place of [`ToAgent::Files`]. A long list thus
-    /// passes through the host's cache like a file. Since version 10.
+    /// passes through the host's cache like a file.
     FileList { set: FileSetId, list: FileListBlob },
-    /// Keeps queued attempts out of some slots. `None` and [`ToAgent::Configure`] remove the limit. Since version 11.
+    /// Keeps queued attempts out of some slots. `None` and [`ToAgent::Configure`] remove the limit.
     LimitSlots(Option<SlotLimit>),
     /// Sets the capacity from which the agent determines whether an attempt needs the resources of idle persistent
-    /// workers, which the manager counts as free. Sent after the [`ToAgent::DefineJob`] of a job that has such workers. Since version 11.
+    /// workers, which the manager counts as free. Sent after the [`ToAgent::DefineJob`] of a job that has such workers.
     SetResources(HostResources),
-    /// Stops the persistent workers of a job that has finished. Answered by [`ToManager::WorkersStopped`]. Since version
-    /// 11.
+    /// Stops the persistent workers of a job that has finished. Answered by [`ToManager::WorkersStopped`].
     StopWorkers { job: JobId },
 }
 
@@ -207,7 +205,7 @@ pub enum TaskPayload {
     },
     /// A command task.
     Command(Box<CommandTask>),
-    /// A command task with options of its own. Since version 11. It is never sent to an older agent.
+    /// A command task with options of its own. It is never sent to an older agent.
     CommandWithOptions(Box<CommandTask>, Box<AttemptOptions>),
 }
 
@@ -244,16 +242,8 @@ pub enum ToManager {
         /// Memory available to new processes.
         free_memory_bytes: u64,
     },
-    /// The form in which version 9 requests the data of a blob. Superseded by [`Self::RequestBlob`].
-    RequestBlobChunk {
-        /// A previously unused ID for the bulk stream that will carry the chunk.
-        stream: u64,
-        blob: BlobId,
-        /// Start of the chunk within the blob.
-        offset: u64,
-        /// Length of the chunk, at most [`crate::files::MAX_BLOB_CHUNK_BYTES`].
-        length_bytes: u64,
-    },
+    /// Requests a range of a blob (the content of an input file). Answered by [`ToAgent::BlobChunkSent`].
+    RequestBlob(BlobRequest),
     /// Lists the attempts that the agent holds from a previous manager or a previous agent. Only sent to a manager that
     /// asks to adopt them, as the first message.
     HeldAttempts { attempts: Vec<HeldAttempt> },
@@ -292,21 +282,18 @@ pub enum ToManager {
     Warning { text: String },
     /// Reports the host's GPUs, at the start of a session and whenever their status changes.
     Gpus(GpuStatus),
-    /// Reply to [`ToAgent::SetLease`]: the earlier grant no longer holds. Since version 10.
+    /// Reply to [`ToAgent::SetLease`]: the earlier grant no longer holds.
     LeaseSet,
-    /// The agent has received a termination signal. It stops its attempts, and starts no more. Since version 10.
+    /// The agent has received a termination signal. It stops its attempts, and starts no more.
     Draining,
-    /// The last message of a draining agent: none of its attempts is running or will start. Since version 10.
+    /// The last message of a draining agent: none of its attempts is running or will start.
     Drained,
     /// These attempts have stopped running, and their results are still being transferred. An attempt whose outcome is
-    /// acknowledged promptly is not reported. Since version 10.
+    /// acknowledged promptly is not reported.
     SendingResults { attempts: Vec<AttemptId> },
-    /// Requests a range of a blob (the content of an input file). Answered by [`ToAgent::BlobChunkSent`]. Since version
-    /// 10.
-    RequestBlob(BlobRequest),
-    /// Sent about once per second during a large transfer, and once after it. Since version 10.
+    /// Sent about once per second during a large transfer, and once after it.
     Transfers(TransferReport),
-    /// Reply to [`ToAgent::StopWorkers`]. It follows any warnings about those workers. Since version 11.
+    /// Reply to [`ToAgent::StopWorkers`]. It follows any warnings about those workers.
     WorkersStopped,
 }
 
@@ -367,8 +354,7 @@ pub enum FailureCause {
     /// draining. The task is requeued.
     Preempted,
     /// The task failed on a full disk, and the agent has since evicted caches from it. An idempotent task is requeued,
-    /// and for any other this counts like [`Self::Task`]. An agent reports this at most once for each task. Since
-    /// version 11.
+    /// and for any other this counts like [`Self::Task`]. An agent reports this at most once for each task.
     CacheEvicted,
 }
 

@@ -167,7 +167,7 @@ impl Session {
         self.heartbeat_interval = heartbeat_interval;
     }
 
-    /// Allows compressed frames, which a peer of protocol version 9 cannot decode.
+    /// Allows compressed frames.
     pub fn enable_compression(&mut self) {
         self.compression.get_or_insert_default();
     }
@@ -275,7 +275,7 @@ impl Session {
                 self.delivered_bulk_bytes += data.len() as u64;
             }
         }
-        // A peer before protocol version 11 reports no arrival times, so the pacer sees the delay of both directions.
+        // Without an arrival time, the pacer sees the delay of both directions.
         self.delivered_link_bytes += self.pacer.on_acknowledged(now, sequence, bulk_arrival.unwrap_or(now));
         Ok(())
     }

@@ -24,7 +24,7 @@ use tokio::time::Instant;
 use crate::paced_stream::StreamPump;
 use crate::protocol::{DaemonCall, DaemonReply, NO_BATCH_MESSAGE};
 use crate::transfer::{self, UploadEntry};
-use crate::upload::{upload_in_full, upload_through_cache};
+use crate::upload::upload_through_cache;
 use crate::wire::{self, REPLY_TIMEOUT};
 
 /// Prefix of a daemon's name.
@@ -100,15 +100,14 @@ pub(crate) struct DaemonConnector {
 pub(crate) struct DaemonConnection {
     /// The daemon is launched like an agent, so its streams have the same type.
     pub(crate) link: AgentLink,
-    /// The host and the daemon's name, for reconnecting.
-    address: (Host, String),
+    host_name: String,
     /// Set once the connection is a paced stream.
-    pub(crate) pacing: Option<Pacing>,
+    pacing: Option<Pacing>,
 }
 
-pub(crate) struct Pacing {
+struct Pacing {
     /// The bytes that have crossed the link since pacing started.
-    pub(crate) traffic: Arc<Mutex<HostTraffic>>,
+    traffic: Arc<Mutex<HostTraffic>>,
     _pump: JoinSet<io::Result<()>>,
 }
 
@@ -148,24 +147,16 @@ impl DaemonConnector {
             let retry_at = Instant::now() + if is_login_refused(error) { REFUSED_RETRY_DELAY } else { RETRY_DELAY };
             lock(&self.recent_failures).insert(host.name.clone(), (error.clone(), retry_at));
         }
-        result.map(|link| DaemonConnection { link, address: (host.clone(), daemon_name.to_owned()), pacing: None })
+        result.map(|link| DaemonConnection { link, host_name: host.name.clone(), pacing: None })
     }
 
-    /// Turns `connection` into a paced stream. If the daemon is too old for that, replaces it with a plain connection.
-    pub(crate) async fn pace(&self, connection: &mut DaemonConnection) -> Result<(), CallError> {
-        if connection.pacing.is_some() {
-            return Ok(());
+    /// Turns `connection` into a paced stream. Returns the bytes that cross the link from then on.
+    pub(crate) async fn pace(&self, connection: &mut DaemonConnection) -> Result<Arc<Mutex<HostTraffic>>, CallError> {
+        if let Some(pacing) = &connection.pacing {
+            return Ok(Arc::clone(&pacing.traffic));
         }
         let may_compress = !connection.link.stats.is_compressed;
-        match connection.call(&DaemonCall::Pace { may_compress }).await {
-            Ok(()) => {}
-            Err(CallError::Timeout) => return Err(CallError::Timeout),
-            Err(_) => {
-                let (host, daemon_name) = &connection.address;
-                *connection = self.connect(host, daemon_name).await?;
-                return Ok(());
-            }
-        }
+        connection.call::<()>(&DaemonCall::Pace { may_compress }).await?;
         let (pump, stream) = StreamPump::new(&self.transport, may_compress);
         let (reader, writer) = tokio::io::split(stream);
         let mut link_reader = std::mem::replace(&mut connection.link.reader, Box::new(reader));
@@ -173,24 +164,18 @@ impl DaemonConnector {
         let traffic = Arc::clone(&pump.traffic);
         let mut pump_task = JoinSet::new();
         pump_task.spawn(boxed(async move { pump.run(&mut *link_reader, &mut *link_writer).await }));
-        connection.pacing = Some(Pacing { traffic, _pump: pump_task });
-        Ok(())
+        connection.pacing = Some(Pacing { traffic: Arc::clone(&traffic), _pump: pump_task });
+        Ok(traffic)
     }
 
-    /// Uploads files to a daemon, which copies them to all replicas. `is_paced` is true if `stream` is a paced
-    /// stream, whose daemon can use its cache.
+    /// Uploads files to a daemon, which copies them to all replicas. `stream` must be paced.
     pub(crate) async fn upload(
         &self,
         stream: &mut (impl AsyncRead + AsyncWrite + Send + Unpin),
-        is_paced: bool,
         entries: &[UploadEntry],
         on_progress: impl FnMut(TransferSample),
     ) -> io::Result<()> {
-        if is_paced {
-            upload_through_cache(stream, &*self.transport, entries, on_progress).await
-        } else {
-            upload_in_full(stream, entries).await
-        }
+        upload_through_cache(stream, &*self.transport, entries, on_progress).await
     }
 
     /// Makes one call on a new connection.
@@ -214,7 +199,7 @@ impl DaemonConnection {
     }
 
     pub(crate) fn host_name(&self) -> &str {
-        &self.address.0.name
+        &self.host_name
     }
 
     /// Sends a call without waiting for its reply, so that several calls can share one round trip.

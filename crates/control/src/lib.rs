@@ -7,7 +7,7 @@
 //! Daemons run only on hosts, and hosts run Linux, so the [`daemon`] module is built only for Linux. The client and the
 //! daemon share these modules:
 //! - [`protocol`], [`wire`]: the daemon's RPC messages and their framing.
-//! - [`connection`], [`legacy_names`]: locating a daemon and connecting to it.
+//! - [`connection`]: locating a daemon and connecting to it.
 //! - [`membership`], [`certificates`]: the daemons of a batch and their TLS certificates.
 //! - [`daemon_hosts`]: the mapping from hosts to the machines that run their daemons.
 //! - [`record`]: the record format of the replicated log.
@@ -19,8 +19,7 @@
 //! # Requests
 //! A client sends each request to the current owner of the batch: a local process or the daemons, which forward the
 //! request to their leader. The driver (the event loop that runs the manager) validates the request, appends it to the
-//! log, and replies once the entry is committed. Clients reach the daemons through the `ReplicaGroup` trait, which has
-//! a second implementation for batches that Titan 0.2.0 detached.
+//! log, and replies once the entry is committed.
 //!
 //! A client sends a request only to a manager that has just responded. To withdraw a request, the client unlocks the
 //! request's file (for a local manager) or closes the connection (for a daemon). Downloading the results does not take
@@ -49,6 +48,11 @@
 //! - An agent keeps running only while its *lease* lasts. Every message from a manager renews that lease, so a deposed
 //!   leader must stop sending. A leader therefore writes to agents only while it holds a one-second *leader lease*. Its
 //!   successor assumes that the agents' leases may have been renewed for that much longer.
+//!
+//! # Old batches
+//! A client talks only to daemons of its own protocol, whose names end in its version. If a host has the directory of
+//! an earlier daemon instead, the new daemon reads that directory, and answers a reader's calls from it. It joins no
+//! Raft group, and leaves the old daemon running until the batch has finished or is cancelled.
 
 #![forbid(unsafe_code)]
 #![expect(missing_docs, reason = "internal crate: self-explanatory items are not documented")]
@@ -68,7 +72,6 @@ mod connection;
 pub mod daemon;
 pub mod daemon_hosts;
 pub mod diagnostics;
-mod legacy_names;
 pub mod membership;
 mod paced_stream;
 mod protocol;

@@ -1,7 +1,11 @@
 //! The set of daemons that belong to a detached batch. The manager replicas are fixed when the batch is handed over to
 //! its hosts, but daemons that only run tasks can be added later.
 
+use std::io;
+use std::net::SocketAddr;
+
 use serde::{Deserialize, Serialize};
+use titan_proto::codec;
 
 /// The one-based index of a daemon in [`Membership::nodes`].
 pub type NodeId = u16;
@@ -23,7 +27,7 @@ pub struct Membership {
 }
 
 /// The public information about a daemon that its peers need.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct DaemonNode {
     /// The name of the daemon's host in the batch.
     pub host: String,
@@ -47,6 +51,16 @@ pub(crate) struct AddedDaemon {
 }
 
 impl Membership {
+    /// Decodes a daemon's `appointment` file of batch format 2. The result only describes the batch: it has no keys.
+    pub(crate) fn from_format_2(bytes: &[u8]) -> io::Result<Self> {
+        // The host's name, its addresses and its certificate.
+        type Node = (String, Vec<SocketAddr>, Vec<u8>);
+        type Fields = (String, NodeId, Vec<Node>, Vec<NodeId>, Vec<u8>, Vec<u8>);
+        let (batch_id, id, nodes, replicas, ..): Fields = codec::decode_large(bytes).map_err(io::Error::other)?;
+        let nodes = nodes.into_iter().map(|(host, ..)| DaemonNode { host, ..DaemonNode::default() }).collect();
+        Ok(Self { batch_id, id, nodes, replicas, ca_certificate: Vec::new(), private_key: Vec::new() })
+    }
+
     pub fn node(&self, id: NodeId) -> Option<&DaemonNode> {
         self.nodes.get(usize::from(id).checked_sub(1)?)
     }

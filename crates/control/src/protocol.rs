@@ -3,7 +3,7 @@
 //! A client starts the daemons in order to move a batch to its hosts, which is called the *handover*. Some of the
 //! daemons are *replicas*: they form a Raft group, whose leader runs the batch's manager.
 //!
-//! Variants are encoded by index, and a daemon may be older than its client, so new variants must be added at the end.
+//! A client reaches only daemons of its own [`titan_proto::PROTOCOL_VERSION`], so raise that after any change here.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -21,7 +21,7 @@ use crate::membership::{Membership, NodeId};
 use crate::result_query::ResultQuery;
 use crate::selection::LogSelection;
 
-/// The error message of a host that does not have the requested batch. Clients of other releases match on this text.
+/// The error message of a host that does not have the requested batch. Clients match on this text.
 pub(crate) const NO_BATCH_MESSAGE: &str = "this host has no batch";
 
 /// Maximum amount of file data in one list of [`BlobReply`]s, which is the most that a lost connection wastes.
@@ -59,10 +59,8 @@ pub(crate) enum DaemonCall {
     Summarize,
     /// Passes a JSON-encoded request to the manager. Replies with a [`RequestOutcome`].
     Request(Vec<u8>),
-    /// Streams [`FollowMessage`]s, starting at position `from` of the replicated log.
-    Follow {
-        from: u64,
-    },
+    /// Streams [`FollowMessage`]s with the selected parts of the replicated log.
+    Follow(FollowStart, LogSelection),
     /// Replies with the batch ID, followed by the batch's specification and journal as they were at the handover.
     InitialState,
     /// Replies with the daemon's diagnostic log.
@@ -85,22 +83,43 @@ pub(crate) enum DaemonCall {
     Membership,
     /// Replies with the uploaded files that another replica may lack, in the same format as an upload.
     MissedUploads,
-    /// After the reply, both sides continue in a [paced stream](crate::paced_stream). A daemon of Titan 0.4.0 or earlier
-    /// closes the connection instead, and also lacks the calls below and uploads through the cache.
+    /// After the reply, both sides continue in a [paced stream](crate::paced_stream).
     Pace {
         may_compress: bool,
     },
-    /// Like [`Self::Follow`], but also reports [`FollowMessage::Backlog`], and omits the bodies that the client has.
-    ResumeFollow(FollowStart),
-    /// Like [`Self::ResumeFollow`], but omits what is not selected. A daemon of Titan 0.5.0 or earlier closes the
-    /// connection instead, and also lacks the calls below.
-    FollowSelection(FollowStart, LogSelection),
     /// Replies with a sequence of [`ResultMessage`](crate::result_query::ResultMessage)s.
     ReadResults {
         /// The answer covers at least this many records of the log.
         record_count: u64,
         query: ResultQuery,
     },
+    /// Kills the old daemon on this host. Replies with the [`OldReplica`] that it leaves, if this host has a replica.
+    StopOldDaemon,
+    /// Makes the whole log of an old replica readable, and ends it with the batch's cancellation if `is_cancelled`.
+    /// The replica must have the greatest [`OldReplica::log_rank`] among those that are stopped.
+    ConcludeOldLog {
+        is_cancelled: bool,
+    },
+}
+
+/// The replica of an *old batch*: one that was handed over to the daemons of an earlier protocol.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub(crate) struct OldReplica {
+    pub state: OldReplicaState,
+    /// The last term and the length of the log, including records that may not be committed.
+    pub log_rank: (u64, u64),
+    /// Whether the batch is paused or has only services, and so does not finish by itself.
+    pub needs_cancel: bool,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum OldReplicaState {
+    Running,
+    Stopped,
+    /// See [`DaemonCall::ConcludeOldLog`].
+    Concluded,
+    /// The log has the end of the batch.
+    Finished,
 }
 
 /// Where a download of the replicated log starts.
@@ -156,6 +175,8 @@ pub(crate) struct ReplicaStatus {
     pub unreachable_replicas: Vec<String>,
     /// The leader's progress report. `None` if there is no leader, or if the leader is still recovering the batch.
     pub progress_json: Option<Vec<u8>>,
+    /// Set if the daemon only reads the files of an old daemon. It then derives `progress_json` from them.
+    pub old: Option<OldReplica>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]

@@ -12,7 +12,7 @@ use titan_proto::codec;
 use titan_proto::id::{AttemptId, TaskId};
 
 // The first byte of a header is one of these tags, which identify the kind of record.
-const ENTRIES_TAG: u8 = 1;
+pub(crate) const ENTRIES_TAG: u8 = 1;
 const RESULT_CHUNK_TAG: u8 = 2;
 
 /// The decoded header of a record in the replicated log.

@@ -21,7 +21,7 @@ pub enum FileLists {
     Included,
 }
 
-/// What a reader wants of the replicated log. It may receive more: a daemon of Titan 0.5.0 or earlier sends everything.
+/// What a reader wants of the replicated log.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LogSelection {
     /// The part of the results of the jobs that `results_by_job` does not list.

@@ -28,7 +28,7 @@ pub(crate) const PARTIAL_RESULTS_DIR: &str = "results";
 /// The mode of parent directories that are created implicitly, without a header of their own.
 const PRIVATE_DIR_MODE: u32 = 0o700;
 
-/// Describes a file, directory or symlink on the wire. Titan 0.2.0 uses the same encoding.
+/// Describes a file, directory or symlink on the wire.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 struct UploadHeader {
     /// The path relative to the destination directory.

@@ -24,7 +24,7 @@ use crate::wire::{self, REPLY_TIMEOUT};
 /// A daemon never has this many requests outstanding.
 const MAX_QUEUED_REQUEST_LISTS: usize = 1_024;
 
-/// Sends the content of every file. Daemons do this among themselves, and it is all that those of Titan 0.4.0 accept.
+/// Sends the content of every file. Daemons do this among themselves.
 pub(crate) async fn upload_in_full(
     stream: &mut (impl AsyncRead + AsyncWrite + Send + Unpin),
     entries: &[UploadEntry],

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use titan_config::Error;
 use titan_config::cluster::Cluster;
-use titan_control::client::{self, InitialBatchState};
+use titan_control::client::{self, InitialBatchState, OldBatchState};
 use titan_engine::runtime::block_on;
 use titan_spec::batch::{Batch, Job};
 use titan_store::BatchStore;
@@ -27,6 +27,25 @@ impl BatchHandle {
             self.check_project_dirs(&opened.specification.batch, "attach")?;
         }
         Ok(Some(OpenBatch::from_existing(self, opened, RunMode::Download(Box::new(detach_record)))))
+    }
+
+    /// Returns true if the daemons of an earlier release have stopped before they finished the batch, so that only a
+    /// recovery can finish it. Fails if they would run it forever.
+    pub fn has_stopped_old_daemons(&self) -> Result<bool, Error> {
+        let Some(detach_record) = DetachRecord::read(&self.stored.path).filter(DetachRecord::may_be_old) else {
+            return Ok(false);
+        };
+        match block_on(async { Ok::<_, Error>(self.client().old_batch_state(&detach_record).await) })? {
+            None | Some(OldBatchState::Finishes) => Ok(false),
+            Some(OldBatchState::Stopped) => Ok(true),
+            Some(OldBatchState::NeedsCancel) => {
+                let message = format!(
+                    "batch {} will not finish: it is paused or has only services, and an earlier release of Titan runs it",
+                    self.stored.id
+                );
+                Err(Error::usage(message).with_hint(format!("stop it first with: {}", self.stored.command("cancel"))))
+            }
+        }
     }
 
     /// Finds a batch that another machine started on `cluster`, and creates a local batch directory for it.

@@ -9,11 +9,12 @@ use titan_config::text::printable;
 use titan_config::{Diagnostic, Error, ErrorKind};
 use titan_control::client::{BatchClient, RequestDelivery};
 use titan_control::selection::{FileLists, LogSelection, ResultPart};
-use titan_engine::driver::handshake::{AcceptedBuilds, read_hello, rendezvous_name, shut_down_agent};
+use titan_engine::driver::handshake::{read_hello, rendezvous_name, shut_down_agent};
 use titan_engine::outcome::BatchOutcome;
 use titan_engine::runtime::block_on;
 use titan_engine::tally::files::FileSummary;
 use titan_engine::tasks::inputs::RequiredInputs;
+use titan_fs::temp_files::TempFileRegistry;
 use titan_launch::each_host::on_each_host;
 use titan_launch::{LaunchContext, LaunchError, launcher_for};
 use titan_manager::journal::{JournalEntry, RecoveredState};
@@ -26,6 +27,7 @@ use titan_store::dir::{BatchDir, OpenedBatch};
 use titan_store::end_marker::{BatchLifecycle, EndMarker};
 use titan_store::history::HistoryReader;
 use titan_store::request::BatchRequest;
+use titan_store::specification::BatchSpecification;
 use titan_store::view::BatchView;
 use titan_store::{lock, saved_output, view};
 use titan_system::now_ms;
@@ -73,6 +75,9 @@ impl BatchHandle {
         // These steps share one runtime, so that they can share the connections to the hosts.
         let cancel_if_running = async {
             let (delivery, client) = self.run_interruptibly("cancel", send_cancel_request).await?;
+            if client.has_cancelled_old_batch() {
+                self.shut_down_agents_of_old_batch().await?;
+            }
             let end_marker = match delivery {
                 RequestDelivery::Committed => self.wait_until_stopped(&client).await?,
                 RequestDelivery::NoManager => None,
@@ -287,8 +292,64 @@ impl BatchHandle {
 
     /// Shuts down the agents that are still running. Warns about unreachable agents, which exit only when their lease
     /// expires.
-    fn shut_down_agents_or_warn(&self, opened: &OpenedBatch) {
-        let unreachable_hosts = match block_on(shut_down_agents(opened)) {
+    fn shut_down_agents_or_warn(&self, OpenedBatch { directory, specification, recovered }: &OpenedBatch) {
+        let result = block_on(self.shut_down_agents(specification, recovered, Some(&directory.temp_files())));
+        self.warn_about_running_agents(result, &specification.batch, recovered);
+    }
+
+    /// Shuts down the agents of a batch whose daemons are of an earlier release, and have just been killed.
+    async fn shut_down_agents_of_old_batch(&self) -> Result<(), Error> {
+        let mut specification = self.partial_specification()?;
+        let recovered = view::recover_state(&self.stored.path)?;
+        let hosts = &mut specification.batch.cluster.hosts;
+        // The local journal may not have the hosts that were added since the handover.
+        for host in DetachRecord::read(&self.stored.path).iter().flat_map(DetachRecord::hosts) {
+            if hosts.iter().all(|known| known.name != host.name) {
+                hosts.push(host.clone());
+            }
+        }
+        let result = self.shut_down_agents(&specification, &recovered, None).await;
+        self.warn_about_running_agents(result, &specification.batch, &recovered);
+        Ok(())
+    }
+
+    /// Shuts down the agent on each host, and returns the hosts that could not be reached.
+    async fn shut_down_agents<'a>(
+        &self,
+        specification: &'a BatchSpecification,
+        recovered: &RecoveredState,
+        temp_files: Option<&TempFileRegistry>,
+    ) -> Result<Vec<&'a Host>, Error> {
+        let (cluster, secret) = (&specification.batch.cluster, specification.secret);
+        let context = LaunchContext::new(cluster, self.stored.id.as_str(), temp_files)?.for_batch(
+            &self.stored.id,
+            secret,
+            &self.stored.path,
+        );
+        // Agents obey the manager with the highest epoch, so use a higher one than the batch's last manager.
+        let epoch = Epoch(recovered.epoch.0 + 1);
+        let shut_down_on_host = move |host: Host, context: Arc<LaunchContext>| async move {
+            // The working directory may have been deleted, and is not needed to reach the agent.
+            let launcher = launcher_for(&Host { workdir: None, ..host.clone() }, &context.ssh);
+            if let Some(allocator) = launcher.allocator() {
+                let is_cancelled = allocator.kill(&context).await;
+                return if is_cancelled {
+                    Ok(())
+                } else {
+                    Err(LaunchError::unreachable("cannot cancel the allocation"))
+                };
+            }
+            let mut link = launcher.launch(&context, &rendezvous_name(secret, &host.name)).await?;
+            let (agent, _) = read_hello(&mut link).await?;
+            shut_down_agent(link, agent, epoch).await;
+            Ok(())
+        };
+        let results = on_each_host(cluster, &Arc::new(context), shut_down_on_host).await;
+        Ok(cluster.hosts.iter().zip(results).filter(|(_, (_, result))| result.is_err()).map(|(host, _)| host).collect())
+    }
+
+    fn warn_about_running_agents(&self, result: Result<Vec<&Host>, Error>, batch: &Batch, recovered: &RecoveredState) {
+        let unreachable_hosts = match result {
             Ok(unreachable_hosts) if unreachable_hosts.is_empty() => return,
             Ok(unreachable_hosts) => unreachable_hosts,
             Err(error) => return self.frontend.warn(&error.to_string()),
@@ -302,7 +363,7 @@ impl BatchHandle {
             String::new()
         };
         let names: Vec<&str> = names.iter().map(String::as_str).collect();
-        let lease = longest_lease(&opened.specification.batch, &opened.recovered, &names);
+        let lease = longest_lease(batch, recovered, &names);
         self.frontend.warn(&(describe_unreachable_hosts(&names, lease) + &retry_hint));
     }
 }
@@ -320,35 +381,6 @@ pub fn describe_unreachable_hosts(host_names: &[&str], remaining_time: Duration)
         printable(&host_names.join(", ")),
         titan_config::units::human_duration(Duration::from_secs(remaining_time.as_secs().max(1)))
     )
-}
-
-/// Shuts down the agent on each host, and returns the hosts that could not be reached.
-async fn shut_down_agents(
-    OpenedBatch { directory, specification, recovered }: &OpenedBatch,
-) -> Result<Vec<&Host>, Error> {
-    let cluster = &specification.batch.cluster;
-    let context = LaunchContext::new(cluster, directory.id().as_str(), Some(&directory.temp_files()))?.for_batch(
-        directory.id(),
-        directory.secret(),
-        directory.path(),
-    );
-    let secret = specification.secret;
-    // Agents obey the manager with the highest epoch, so use a higher one than the batch's last manager.
-    let epoch = Epoch(recovered.epoch.0 + 1);
-    let shut_down_on_host = move |host: Host, context: Arc<LaunchContext>| async move {
-        // The working directory may have been deleted, and is not needed to reach the agent.
-        let launcher = launcher_for(&Host { workdir: None, ..host.clone() }, &context.ssh);
-        if let Some(allocator) = launcher.allocator() {
-            let is_cancelled = allocator.kill(&context).await;
-            return if is_cancelled { Ok(()) } else { Err(LaunchError::unreachable("cannot cancel the allocation")) };
-        }
-        let mut link = launcher.launch(&context, &rendezvous_name(secret, &host.name)).await?;
-        let (agent, _) = read_hello(&mut link, AcceptedBuilds::IdenticalOrRunning).await?;
-        shut_down_agent(link, agent, epoch).await;
-        Ok(())
-    };
-    let results = on_each_host(cluster, &Arc::new(context), shut_down_on_host).await;
-    Ok(cluster.hosts.iter().zip(results).filter(|(_, (_, result))| result.is_err()).map(|(host, _)| host).collect())
 }
 
 /// Copies the output of a snapshot's attempts to the batch's local directory, and the journal entries that follow its

@@ -41,7 +41,7 @@ pub use context::RaftStatus;
 pub use environment::{BoxFuture, BoxedStream, Duplex, RaftConfig, ReplicaEnvironment, ReplicaId};
 pub use handle::{Raft, RaftTasks, start};
 pub use leadership::{LEASE_DURATION, Leadership};
-pub use log::{LogRecord, MAX_RECORD_BYTES, StoredRecord};
+pub use log::{LogExtent, LogReader, LogRecord, MAX_RECORD_BYTES, StoredRecord};
 
 #[cfg(test)]
 mod fuzz;

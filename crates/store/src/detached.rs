@@ -35,18 +35,9 @@ pub struct DetachRecord {
     /// by `secret`.
     #[serde(rename = "adopted")]
     pub adopted_id: Option<String>,
+    /// The protocol of the daemons. It is 0 if that is unknown, as it is up to protocol 11.
     #[serde(default)]
-    pub protocol: DaemonProtocol,
-}
-
-/// The protocol that the host daemons speak.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum DaemonProtocol {
-    /// The protocol of Titan 0.2.0.
-    #[default]
-    Legacy,
-    Raft,
+    pub protocol_version: u16,
 }
 
 impl DetachRecord {
@@ -116,6 +107,11 @@ impl DetachRecord {
         } else {
             Self { replicas, workers: Vec::new(), ..self.clone() }.write_as(batch_dir, &name)
         };
+    }
+
+    /// Returns false if the daemons are known to be of this release's protocol.
+    pub fn may_be_old(&self) -> bool {
+        self.protocol_version != titan_proto::PROTOCOL_VERSION
     }
 
     /// Returns all hosts that run a daemon, starting with the replicas.

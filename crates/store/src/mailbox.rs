@@ -29,8 +29,6 @@ const REQUEST_EXTENSION: &str = "request";
 const RESPONSE_EXTENSION: &str = "response";
 /// Extension of a request file that is still being written.
 const UNSENT_EXTENSION: &str = "new";
-/// ID prefix of a request that its client keeps locked. Titan 0.3.0 clients do not lock their requests.
-const LOCKED_PREFIX: &str = "locked-";
 /// The file that exists during [`wait_for_cancel`].
 const CANCEL_MARKER: &str = "accepts-cancel";
 const SERVER_POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -174,9 +172,8 @@ async fn handle_request(path: PathBuf, request_sender: RequestSender) -> PathBuf
 }
 
 fn is_withdrawn(request_path: &Path) -> bool {
-    let uses_lock = request_path.file_name().is_some_and(|name| name.to_string_lossy().starts_with(LOCKED_PREFIX));
     match File::open(request_path) {
-        Ok(file) => uses_lock && file.try_lock_shared().is_ok(),
+        Ok(file) => file.try_lock_shared().is_ok(),
         Err(error) => error.kind() == io::ErrorKind::NotFound,
     }
 }
@@ -211,7 +208,7 @@ struct RequestFiles(PathBuf);
 impl RequestFiles {
     fn new(batch_dir: &Path) -> Self {
         let id = RandomState::new().hash_one(std::process::id());
-        Self(batch_dir.join(MAILBOX_DIR).join(format!("{LOCKED_PREFIX}{id:016x}")))
+        Self(batch_dir.join(MAILBOX_DIR).join(format!("{id:016x}")))
     }
 
     /// Writes the request and returns its locked file. Closing the file withdraws the request.
@@ -335,16 +332,6 @@ mod tests {
             () = wait_for_withdrawal => {}
             never = serve(batch_dir.path(), sender) => match never {},
         }
-    }
-
-    #[tokio::test]
-    async fn legacy_client_without_lock_receives_response() {
-        let (batch_dir, _lock) = running_batch();
-        let (sender, mut receiver) = RequestSender::channel();
-        let path = batch_dir.path().join(MAILBOX_DIR).join("1.request");
-        write_json(&path, &BatchRequest::Cancel).unwrap();
-        let driver = async { receiver.recv().await.unwrap().reply.send(Ok(())).unwrap() };
-        assert!(tokio::join!(handle_request(path, sender), driver).0.with_extension(RESPONSE_EXTENSION).exists());
     }
 
     #[tokio::test]

@@ -45,7 +45,6 @@ impl BatchOwner {
 mod tests {
     use titan_config::cluster::SshOptions;
 
-    use super::super::detached::DaemonProtocol;
     use super::*;
 
     fn detach(batch_dir: &Path) -> DetachRecord {
@@ -55,7 +54,7 @@ mod tests {
             ssh: SshOptions::default(),
             secret: 1,
             adopted_id: None,
-            protocol: DaemonProtocol::Raft,
+            protocol_version: 0,
         };
         record.write(batch_dir).unwrap();
         record

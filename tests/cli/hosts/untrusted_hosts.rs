@@ -334,8 +334,15 @@ fn rejects_oversized_request_for_file_data() {
     let env = TestEnv::new();
     let mut session = Session::new(Timestamp::default(), Duration::from_secs(10));
     // Request 1 TiB of a blob (the contents of an input file) with an arbitrary ID.
-    let chunk_request =
-        |length_bytes| ToManager::RequestBlobChunk { stream: 1, blob: BlobId([7; 32]), offset: 0, length_bytes };
+    let chunk_request = |length_bytes| {
+        ToManager::RequestBlob(titan_proto::files::BlobRequest {
+            stream: 1,
+            blob: BlobId([7; 32]),
+            kind: titan_proto::files::BlobRequestKind::Data,
+            offset: 0,
+            length_bytes,
+        })
+    };
     session.send(codec::encode(&chunk_request(1 << 40)).unwrap());
     run_map_on_fake_agent(&env, &drain_frames(&mut session))
         .assert_exit_code(3)

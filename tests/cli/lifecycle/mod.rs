@@ -26,6 +26,8 @@ mod manager_changes;
 #[cfg(target_os = "linux")]
 mod recovery;
 #[cfg(target_os = "linux")]
+mod released_daemons;
+#[cfg(target_os = "linux")]
 mod released_format_4;
 #[cfg(target_os = "linux")]
 mod released_format_5;

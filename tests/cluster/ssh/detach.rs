@@ -35,6 +35,42 @@ fn detached_batch_survives_host_power_loss() {
 }
 
 #[test]
+#[ignore = "needs the release's executable; .ci/full runs it"]
+fn batch_of_the_latest_release_is_read_while_it_runs_and_then_downloaded() {
+    let Some(cluster) = start_cluster(2) else { return };
+    let release = std::path::Path::new(&std::env::var_os("TITAN_TEST_RELEASES").unwrap()).join("titan-0.6.0");
+    let script = format!("test {{}} = 1 || {{ {BLOCKING_SCRIPT}; }}; echo {{}}");
+    let mut command = cluster.testbed.command(release);
+    command.args([
+        "map",
+        "--hosts",
+        "alpha,beta",
+        "--detach",
+        "-k",
+        "-j2",
+        "-s",
+        &script,
+        ":::",
+        "1",
+        "2",
+        "3",
+        "4",
+        "5",
+        "6",
+    ]);
+    ProcessOutput::from(command.current_dir(cluster.testbed.client().work_dir()).output().unwrap()).assert_exit_code(0);
+    titan_tests::testbed::wait_until(titan_tests::test_env::WAIT_TIMEOUT, "the first result is readable", || {
+        run_titan(&cluster, &["logs", "map", "1"]).stdout_text() == "1\n"
+    });
+    wait_for_running_tasks(&cluster, TOTAL_SLOTS);
+    cluster.unblock_tasks(&HOSTS);
+    assert_eq!(run_titan(&cluster, &["attach"]).assert_exit_code(0).stdout_text(), "1\n2\n3\n4\n5\n6\n");
+    let rows = run_titan(&cluster, &["export", "--json"]).assert_exit_code(0).json_lines();
+    assert!(rows.len() == 6 && rows.iter().all(|row| row["attempts"] == 1), "{rows:?}");
+    cluster.assert_no_leftovers_except_client_files(SIGKILL_CLEANUP_TIMEOUT);
+}
+
+#[test]
 fn each_command_logs_in_once_to_each_distant_host() {
     let Some(cluster) = start_cluster(2) else { return };
     let detach = |script: &str| {

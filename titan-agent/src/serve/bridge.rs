@@ -15,15 +15,17 @@ use std::time::{Duration, Instant};
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::{ioctl_fionread, retry_on_intr};
-use titan_platform::executable;
+use rustix::process::{Signal, kill_process};
+use titan_platform::{executable, tree};
 
 use super::socket::AgentSocket;
-use super::{fd_passing, host_environment};
+use super::{WATCHED_ARG, fd_passing, host_environment};
 
 /// The argument that selects the detached mode, in which a process outlives the connection that started it.
 pub(super) const DETACHED_ARG: &str = "detached";
 /// How long to wait for an agent to become available. A previous agent may still be killing its tasks.
 const START_TIMEOUT: Duration = Duration::from_secs(20);
+const EXIT_TIMEOUT_MESSAGE: &str = "timed out waiting for the previous agent to exit";
 const CONNECT_RETRY_INTERVAL: Duration = Duration::from_millis(20);
 /// How much of the end of an agent's log is printed.
 const LOG_TAIL_BYTES: u64 = 8 << 10;
@@ -89,6 +91,7 @@ fn print_log_tail(mut log: File) {
 /// Connects to the agent, starting it if necessary. Also returns the watcher process if this call spawned it.
 fn connect_or_spawn(socket: &AgentSocket) -> io::Result<(UnixStream, Option<Child>)> {
     let deadline = Instant::now() + START_TIMEOUT;
+    stop_agent_of_other_build(socket, deadline)?;
     loop {
         if let Ok(stream) = socket.connect() {
             return Ok((stream, None));
@@ -97,10 +100,31 @@ fn connect_or_spawn(socket: &AgentSocket) -> io::Result<(UnixStream, Option<Chil
             return Ok((socket.connect()?, Some(watcher)));
         }
         if Instant::now() > deadline {
-            return Err(io::Error::other("timed out waiting for the previous agent to exit"));
+            return Err(io::Error::other(EXIT_TIMEOUT_MESSAGE));
         }
         thread::sleep(CONNECT_RETRY_INTERVAL);
     }
+}
+
+/// Terminates an agent that no manager of this build can talk to. It stops its tasks, and stores their results for the
+/// next agent.
+fn stop_agent_of_other_build(socket: &AgentSocket, deadline: Instant) -> io::Result<()> {
+    if !socket.is_listening() || socket.is_of_this_build() {
+        return Ok(());
+    }
+    let find_agents = || tree::processes_with_args(&[DETACHED_ARG, socket.name(), WATCHED_ARG]);
+    let agents = find_agents();
+    for agent in &agents {
+        // The agent may have exited since it was found.
+        let _ = kill_process(*agent, Signal::TERM);
+    }
+    while find_agents().iter().any(|agent| agents.contains(agent)) {
+        if Instant::now() > deadline {
+            return Err(io::Error::other(EXIT_TIMEOUT_MESSAGE));
+        }
+        thread::sleep(CONNECT_RETRY_INTERVAL);
+    }
+    Ok(())
 }
 
 /// Spawns a detached watcher, waits until its agent is ready, and returns the watcher process.

@@ -54,6 +54,9 @@ pub const SELF_CHECK_ARG: &str = "000000000000000000000001";
 /// The output of a successful self-check.
 pub const SELF_CHECK_PASSED: &str = "titan-agent-ok";
 
+/// The last argument of the agent, by which it differs from its watcher.
+const WATCHED_ARG: &str = "watched";
+
 /// Number of hexadecimal digits in a rendezvous name.
 const RENDEZVOUS_NAME_LEN: usize = 24;
 
@@ -72,7 +75,7 @@ pub fn main() -> ExitCode {
     // harmlessly if this process is already a session leader.
     let _ = rustix::process::setsid();
     let args: Vec<String> = std::env::args().skip(2).collect();
-    let args: Vec<&str> = args.iter().map(String::as_str).filter(|arg| *arg != watcher::WATCHED_ARG).collect();
+    let args: Vec<&str> = args.iter().map(String::as_str).filter(|arg| *arg != WATCHED_ARG).collect();
     // Only the watcher sets `SCRATCH_ID`, so the variable is present exactly if this process is the agent.
     let result = match (std::env::var(env_vars::SCRATCH_ID), &args[..]) {
         (_, [titan_proto::helper::HELPER_MODE_ARG]) => helper::serve().map(|()| ExitCode::SUCCESS),

@@ -8,7 +8,7 @@
 
 use std::fs::{self, File, OpenOptions};
 use std::io;
-use std::os::unix::fs::PermissionsExt;
+use std::os::unix::fs::{PermissionsExt, symlink};
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -20,8 +20,8 @@ pub(super) const NO_SOCKET_DIR_WARNING: &str = "cannot create a private director
      another user owns the titan-meet-UID directory); the agent will exit when its connection closes";
 /// Age at which a log without an agent is considered stale. A newer log may belong to an agent that is still starting.
 const STALE_LOG_AGE: Duration = Duration::from_secs(60);
-/// Extensions of the socket, the log and the liveness lock.
-const FILE_EXTENSIONS: [&str; 3] = ["sock", "log", "alive"];
+/// Extensions of the socket, the symlink that names its owner's build, the log and the liveness lock.
+const FILE_EXTENSIONS: [&str; 4] = ["sock", "build", "log", "alive"];
 const MAX_NAME_CHARS: usize = 32;
 
 /// The location of an agent's socket, log and liveness lock.
@@ -80,9 +80,17 @@ impl AgentSocket {
         private_dir::ensure(&self.dir)?;
         // A killed agent leaves its socket file behind.
         let _ = fs::remove_file(&socket_path);
+        // A symlink needs no space on a full disk, as long as its target is short.
+        let _ = fs::remove_file(self.path("build"));
+        symlink(build_label(), self.path("build"))?;
         let listener = UnixListener::bind(&socket_path)?;
         fs::set_permissions(&socket_path, fs::Permissions::from_mode(0o600))?;
         Ok(listener)
+    }
+
+    /// Returns true if the process that has last bound the socket is of this protocol and build.
+    pub(super) fn is_of_this_build(&self) -> bool {
+        fs::read_link(self.path("build")).is_ok_and(|label| label == Path::new(&build_label()))
     }
 
     /// Returns true if the socket's file exists.
@@ -152,6 +160,10 @@ impl AgentSocket {
     fn path(&self, extension: &str) -> PathBuf {
         self.dir.join(format!("{}.{extension}", self.name))
     }
+}
+
+fn build_label() -> String {
+    format!("{}-{}", titan_proto::PROTOCOL_VERSION, crate::version::build_id())
 }
 
 /// Returns true if the peer of `stream` runs as the current user.

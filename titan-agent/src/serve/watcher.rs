@@ -20,14 +20,12 @@ use signal_hook::consts::{SIGHUP, SIGINT, SIGQUIT, SIGTERM};
 use titan_fs::in_use::InUseMarker;
 use titan_platform::{cgroup, child_exit, descriptors, executable, tree};
 
+use super::WATCHED_ARG;
 use super::bridge::DETACHED_ARG;
 use super::lease::LeaseMonitor;
 use super::socket::AgentSocket;
 use crate::scratch::ScratchDirs;
 use crate::{env_vars, files};
-
-/// An argument that is appended to the agent's command line only to identify it in process listings.
-pub(super) const WATCHED_ARG: &str = "watched";
 
 /// Re-executes this program as the agent, waits for it to exit, and cleans up after it.
 ///
@@ -42,7 +40,7 @@ pub(super) fn watch(socket: Option<&AgentSocket>) -> std::io::Result<ExitCode> {
     }
     // A cleaner may have removed the file that a previous agent has locked. If that agent is still running, it
     // recreates its socket.
-    if socket.is_some_and(|socket| tree::has_process_with_args(&[DETACHED_ARG, socket.name()])) {
+    if socket.is_some_and(|socket| !tree::processes_with_args(&[DETACHED_ARG, socket.name()]).is_empty()) {
         return Ok(ExitCode::SUCCESS);
     }
     // The agent inherits the lock, so no other agent can start while either process is alive.

@@ -16,8 +16,8 @@ use std::time::{Duration, Instant};
 use clap::Args;
 use rustix::process::{Pid, test_kill_process};
 use titan_control::client;
-use titan_lifecycle::BatchHandle;
 use titan_lifecycle::output_files::DIRECT_DELIVERY_MARKER;
+use titan_lifecycle::{BatchHandle, LifecycleError, RecoveryGoal, ResumeOptions, ResumeOutcome};
 use titan_store::detached::DetachRecord;
 use titan_store::end_marker::{BatchLifecycle, EndMarker};
 use titan_store::lock::LockHolder;
@@ -160,15 +160,29 @@ fn announce_skipped_batch(store: &BatchStore, batch: &StoredBatch, is_quiet: boo
 /// Downloads the results of a detached batch. Runs in a child process of the viewer, and stops when the viewer exits.
 fn download(handle: &BatchHandle) -> Result<u8, CliError> {
     background::monitor_viewer().map_err(|error| stdio::stdout_error(&error))?;
-    let Some(open_batch) = handle.attach()? else { return Ok(exit::SUCCESS) };
+    let needs_recovery = handle.has_stopped_old_daemons()?;
     let original_stderr = io::stderr().as_fd().try_clone_to_owned().map_err(|error| stdio::stdout_error(&error))?;
-    let result = crate::batch::run(open_batch);
+    let result = if needs_recovery {
+        recover_and_resume(handle)
+    } else {
+        let Some(open_batch) = handle.attach()? else { return Ok(exit::SUCCESS) };
+        crate::batch::run(open_batch)
+    };
     if result.is_err() && handle.is_detached() {
         // Report the error on the original stderr instead of saving it with the batch's output. Later viewers must not
         // replay the error, and the disk may be full.
         let _ = rustix::stdio::dup2_stderr(original_stderr);
     }
     Ok(result?)
+}
+
+/// Downloads what the hosts have, and runs the remaining tasks with a manager in this process.
+fn recover_and_resume(handle: &BatchHandle) -> Result<u8, LifecycleError> {
+    handle.recover(&[], RecoveryGoal::Resume, &|open_batch| crate::batch::run(open_batch).map(drop))?;
+    match handle.resume(ResumeOptions::default(), &|_| Ok(()))? {
+        ResumeOutcome::Finished(end_marker) => Ok(end_marker.exit_code),
+        ResumeOutcome::Open(open_batch) => crate::batch::run(*open_batch),
+    }
 }
 
 /// Replays the saved output of a detached batch and follows new output.

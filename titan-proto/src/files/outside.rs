@@ -1,4 +1,4 @@
-//! Where a task has the local files that are outside the project. Since version 11.
+//! Where a task has the local files that are outside the project.
 //!
 //! One directory mirrors them, so files that are neighbors locally are neighbors in the task too:
 //!

@@ -236,13 +236,9 @@ fn to_manager_encoding_is_stable() {
             ToManager::ReplicaOutput { task, text: vec![8], dropped_bytes: 9 },
             "0a00000003000000040000000100000000000000080900000000000000",
         ),
-        (ToManager::WorkersStopped, "15000000"),
+        (ToManager::WorkersStopped, "14000000"),
         (ToManager::AlreadyStarted { attempt }, "030000000100000002000000"),
         (ToManager::Load { load_hundredths: 1, free_memory_bytes: 2 }, "04000000010000000200000000000000"),
-        (
-            ToManager::RequestBlobChunk { stream: 1, blob: BlobId([2; 32]), offset: 3, length_bytes: 4 },
-            "050000000100000000000000020202020202020202020202020202020202020202020202020202020202020203000000000000000400000000000000",
-        ),
     ];
     for (message, expected_hex) in golden {
         assert_eq!(to_hex(&encode(&message).unwrap()), expected_hex, "{message:?}");

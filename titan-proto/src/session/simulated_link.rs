@@ -29,7 +29,7 @@ pub(super) struct Link {
     pub(super) jitter: Duration,
     /// A write blocks while more than this is buffered on the sender's machine.
     pub(super) send_buffer_bytes: usize,
-    /// Whether the receivers report arrival times, as they do since protocol version 11.
+    /// Whether the receivers report arrival times.
     pub(super) has_arrival_times: bool,
 }
 

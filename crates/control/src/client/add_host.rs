@@ -5,7 +5,7 @@ use titan_config::cluster::{Host, Ports};
 use titan_config::text::printable;
 use titan_engine::tasks::inputs::RequiredInputs;
 use titan_proto::codec;
-use titan_store::detached::{DaemonProtocol, DetachRecord};
+use titan_store::detached::DetachRecord;
 use titan_store::request::{ControlAction, Refusal};
 
 use super::daemons::DaemonHandle;
@@ -21,10 +21,8 @@ impl BatchClient {
     /// Adds `host` to the batch. `ports` is the range in which the host's daemon may listen.
     pub async fn add_host(&self, host: &Host, ports: Option<Ports>) -> Result<RequestDelivery, Error> {
         let encoded_daemon = match DetachRecord::read(&self.batch.path) {
-            Some(detach_record) if detach_record.protocol == DaemonProtocol::Raft => {
-                self.start_daemon(&detach_record, host, ports).await?
-            }
-            _ => Vec::new(),
+            Some(detach_record) => self.start_daemon(&detach_record, host, ports).await?,
+            None => Vec::new(),
         };
         let request = ControlAction::AddHost { host: Box::new(host.clone()), daemon: encoded_daemon }.into();
         self.request(&request, &RequiredInputs::default()).await

@@ -17,7 +17,7 @@ use titan_config::units::human_duration;
 use titan_launch::{DirectTransport, Transport};
 use titan_platform::sync::lock;
 use titan_proto::message::TransferSample;
-use titan_store::detached::{DaemonProtocol, DetachRecord};
+use titan_store::detached::DetachRecord;
 use titan_system::{boxed, now_ms};
 use tokio::sync::{Mutex, Semaphore};
 use tokio::task::JoinSet;
@@ -265,11 +265,11 @@ impl DaemonSet {
     ) -> Result<u64, UploadError> {
         let DaemonHandle { host, connection, .. } = &self.handles[usize::from(self.replicas[0]) - 1];
         let mut connection = connection.lock().await;
-        self.connector.pace(&mut connection).await.map_err(|error| host_error(host, &error))?;
-        let DaemonConnection { link, pacing, .. } = &mut *connection;
+        let traffic = self.connector.pace(&mut connection).await.map_err(|error| host_error(host, &error))?;
+        let link = &mut connection.link;
         let mut stream = tokio::io::join(&mut *link.reader, &mut *link.writer);
-        match self.connector.upload(&mut stream, pacing.is_some(), entries, on_progress).await {
-            Ok(()) => Ok(pacing.as_ref().map_or(0, |pacing| lock(&pacing.traffic).sent_bytes)),
+        match self.connector.upload(&mut stream, entries, on_progress).await {
+            Ok(()) => Ok(lock(&traffic).sent_bytes),
             Err(error) if wire::is_connection_lost(&error) => {
                 let message = format!("{}: connection lost during the upload: {error}", printable(&host.name));
                 Err(UploadError::ConnectionLost(Error::local(message)))
@@ -302,7 +302,14 @@ impl DaemonSet {
         let replicas = hosts_by_role(true);
         let workers = hosts_by_role(false);
         let ssh = cluster.ssh.clone();
-        DetachRecord { replicas, workers, ssh, secret: self.secret, adopted_id: None, protocol: DaemonProtocol::Raft }
+        DetachRecord {
+            replicas,
+            workers,
+            ssh,
+            secret: self.secret,
+            adopted_id: None,
+            protocol_version: titan_proto::PROTOCOL_VERSION,
+        }
     }
 
     /// Notifies the daemons that the handover is committed.

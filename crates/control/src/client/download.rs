@@ -29,7 +29,8 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::BatchClient;
-use super::replicas::{FollowEvent, ReplicaGroup, ReplicaGroupError};
+use super::raft_group::RaftGroup;
+use super::replicas::{FollowEvent, ReplicaGroupError};
 use super::snapshot::query_error;
 use crate::protocol::FollowStart;
 use crate::record::{RecordHeader, finished_attempt, referenced_result};
@@ -72,13 +73,13 @@ impl BatchClient {
             assembler.describes_stored_part = true;
         }
         let fetch_results =
-            |jobs, spool| Box::pin(download_results(&*replicas, jobs, spool)) as Pin<Box<dyn Future<Output = _>>>;
+            |jobs, spool| Box::pin(download_results(&replicas, jobs, spool)) as Pin<Box<dyn Future<Output = _>>>;
         // The capacity is 1 because the results of each queued event, which may be large, take up space in the spool.
         let (sender, receiver) = mpsc::channel(1);
         let has_checkpoints = prepared_batch.batch().has_checkpoints();
         let has_services = prepared_batch.batch().jobs.iter().any(|job| job.service.is_some());
         let fetch = async {
-            let Err(error) = self.fetch_log(&*replicas, assembler, &sender).await;
+            let Err(error) = self.fetch_log(&replicas, assembler, &sender).await;
             let _ = sender.send(DownloadEvent::WriteFailed(error)).await;
             std::future::pending().await
         };
@@ -88,7 +89,7 @@ impl BatchClient {
         };
         let is_finished = report.completion.is_some() && report.shutdown_reason.is_none();
         if has_checkpoints && is_finished {
-            match self.replace_checkpoints(&*replicas).await {
+            match self.replace_checkpoints(&replicas).await {
                 // The checkpoints matter only if some tasks did not complete. Returning an error keeps the batch on its
                 // hosts, so that another download can retry.
                 Err(error)
@@ -113,7 +114,7 @@ impl BatchClient {
 
     /// Replaces the local task checkpoints, which date from when the batch was detached, with the current ones from the
     /// hosts.
-    async fn replace_checkpoints(&self, replicas: &dyn ReplicaGroup) -> Result<(), ReplicaGroupError> {
+    async fn replace_checkpoints(&self, replicas: &RaftGroup) -> Result<(), ReplicaGroupError> {
         let checkpoints_dir = self.batch.path.join(checkpoints::CHECKPOINTS_DIR);
         let staging_dir = checkpoints_dir.with_added_extension("new");
         let _ = fs::remove_dir_all(&staging_dir);
@@ -126,7 +127,7 @@ impl BatchClient {
     /// Follows the replicated log indefinitely, and reconnects with backoff. Fails only if the spool cannot be written.
     async fn fetch_log(
         &self,
-        replicas: &dyn ReplicaGroup,
+        replicas: &RaftGroup,
         mut assembler: ResultAssembler,
         download_events: &mpsc::Sender<DownloadEvent>,
     ) -> io::Result<!> {
@@ -202,7 +203,7 @@ impl BatchClient {
 }
 
 /// Reads the log of a finished batch again, and stores the accepted results of `jobs` in `spool`.
-async fn download_results(replicas: &dyn ReplicaGroup, jobs: BTreeSet<JobId>, spool: Spool) -> Result<(), Error> {
+async fn download_results(replicas: &RaftGroup, jobs: BTreeSet<JobId>, spool: Spool) -> Result<(), Error> {
     let mut assembler = ResultAssembler::new(&spool, &RecoveredState::default());
     assembler.selection = LogSelection::new(ResultPart::Nothing, FileLists::Omitted);
     assembler.selection.results_by_job = jobs.iter().map(|job| (*job, ResultPart::Whole)).collect();
@@ -337,7 +338,7 @@ impl ResultAssembler {
     /// daemon has left out a part of a result.
     pub(super) async fn read_to_end(
         &mut self,
-        replicas: &dyn ReplicaGroup,
+        replicas: &RaftGroup,
         on_record: &mut impl FnMut(&mut Self, RecordHeader, &[u8]) -> io::Result<()>,
     ) -> Result<bool, Error> {
         let mut has_skipped_results = false;

@@ -7,15 +7,13 @@
 //! - [`add_host`]: `titan host add`. [`recovery`]: `titan resume --recover`.
 //! - [`download`]: copies the replicated log into the local batch directory.
 //! - [`snapshot`]: copies the replicated log into a temporary directory, for a single command.
-//! - [`replicas`]: the client's interface to the manager replicas. [`raft_group`] implements it for current batches,
-//!   and [`legacy`] for batches that Titan 0.2.0 started.
+//! - [`raft_group`]: calls to the manager replicas. [`replicas`]: what they return.
 
 mod add_host;
 mod daemons;
 mod download;
 mod handover;
 mod handover_files;
-mod legacy;
 mod placement;
 mod raft_group;
 mod recovery;
@@ -33,7 +31,7 @@ use titan_config::cluster::Cluster;
 use titan_config::text::printable;
 use titan_launch::deadline::LaunchDeadline;
 use titan_launch::{DirectTransport, Transport};
-use titan_store::detached::{DaemonProtocol, DetachRecord};
+use titan_store::detached::DetachRecord;
 use titan_store::end_marker::EndMarker;
 use titan_store::owner::BatchOwner;
 use titan_store::progress::{BatchProgress, RaftGroupProgress};
@@ -43,12 +41,12 @@ use tokio::time::sleep;
 
 pub use daemons::{ConnectivitySurvey, ReportFn, survey_connectivity};
 pub use handover::PreparedHandover;
-use legacy::LegacyGroup;
 pub use placement::{ReplicaPlacement, can_run_detached};
+pub use raft_group::OldBatchState;
 use raft_group::RaftGroup;
 pub use recovery::ReplicaSurvey;
+use replicas::ReplicaGroupError;
 pub use replicas::{InitialBatchState, ReplicaDiagnostics};
-use replicas::{ReplicaGroup, ReplicaGroupError};
 pub use requests::RequestDelivery;
 pub use snapshot::{DetachedBatchSnapshot, SnapshotUpdater};
 pub use wait::UserHooks;
@@ -71,7 +69,7 @@ pub struct BatchClient {
 
 struct CachedGroup {
     detach_record: DetachRecord,
-    replicas: Arc<dyn ReplicaGroup>,
+    replicas: Arc<RaftGroup>,
 }
 
 impl BatchClient {
@@ -99,15 +97,12 @@ impl BatchClient {
         BatchOwner::detect(&self.batch.path)
     }
 
-    fn replica_group(&self, detach_record: &DetachRecord) -> Result<Arc<dyn ReplicaGroup>, Error> {
+    fn replica_group(&self, detach_record: &DetachRecord) -> Result<Arc<RaftGroup>, Error> {
         let mut cached_group = titan_platform::sync::lock(&self.cached_group);
         if let Some(group) = cached_group.as_ref().filter(|group| group.detach_record == *detach_record) {
             return Ok(Arc::clone(&group.replicas));
         }
-        let replicas: Arc<dyn ReplicaGroup> = match detach_record.protocol {
-            DaemonProtocol::Raft => Arc::new(RaftGroup::new(&self.transport, detach_record)?),
-            DaemonProtocol::Legacy => Arc::new(LegacyGroup::new(&self.transport, detach_record)?),
-        };
+        let replicas = Arc::new(RaftGroup::new(&self.transport, detach_record)?);
         *cached_group = Some(CachedGroup { detach_record: detach_record.clone(), replicas: Arc::clone(&replicas) });
         Ok(replicas)
     }
@@ -199,6 +194,17 @@ impl BatchClient {
         }
     }
 
+    /// Returns `None` unless the batch was handed over to the daemons of an earlier release, and a host says so.
+    pub async fn old_batch_state(&self, detach_record: &DetachRecord) -> Option<OldBatchState> {
+        self.replica_group(detach_record).ok()?.old_batch_state().await.ok()?
+    }
+
+    /// Returns true if a request of this client has cancelled such a batch. Its agents are then still running.
+    pub fn has_cancelled_old_batch(&self) -> bool {
+        let cached_group = titan_platform::sync::lock(&self.cached_group);
+        cached_group.as_ref().is_some_and(|group| group.replicas.has_cancelled_old_batch())
+    }
+
     /// Returns the diagnostic log of each manager replica, or the error that prevented fetching it.
     pub async fn diagnostics(&self, detach_record: &DetachRecord) -> Result<Vec<ReplicaDiagnostics>, Error> {
         Ok(self.with_slow_response_notice(self.replica_group(detach_record)?.diagnostics()).await)
@@ -246,11 +252,9 @@ impl BatchClient {
             {
                 continue;
             }
-            if leftover.protocol == DaemonProtocol::Raft {
-                // List the replicas as plain workers. Otherwise, the removal would poll them for a leader, and polling
-                // starts a replica even if its handover was never committed.
-                leftover.workers.append(&mut leftover.replicas);
-            }
+            // List the replicas as plain workers. Otherwise, the removal would poll them for a leader, and polling
+            // starts a replica even if its handover was never committed.
+            leftover.workers.append(&mut leftover.replicas);
             let unreachable_hosts = self.remove_from_hosts(&leftover).await;
             leftover.set_leftover(batch_dir, &unreachable_hosts);
             remaining_hosts.extend(unreachable_hosts);
@@ -283,15 +287,8 @@ pub async fn find_remote_batch(cluster: &Cluster, id_prefix: &str) -> Result<(In
         let adopted_id = Some(id_prefix.to_owned());
         // With an `adopted_id`, the daemon is located by batch ID, so the record's `secret` is not used.
         let mut detach_record =
-            DetachRecord { replicas, workers: Vec::new(), ssh, secret: 0, adopted_id, protocol: DaemonProtocol::Raft };
-        let mut result = RaftGroup::new(&transport, &detach_record)?.initial_state().await;
-        if result.is_err()
-            && let Ok(initial_state) = LegacyGroup::new(&transport, &detach_record)?.initial_state().await
-        {
-            result = Ok(initial_state);
-            detach_record.protocol = DaemonProtocol::Legacy;
-        }
-        match result {
+            DetachRecord { replicas, workers: Vec::new(), ssh, secret: 0, adopted_id, protocol_version: 0 };
+        match RaftGroup::new(&transport, &detach_record)?.initial_state().await {
             Ok(initial_state) => {
                 detach_record.adopted_id = Some(initial_state.id.to_string());
                 return Ok((initial_state, detach_record));
@@ -307,6 +304,10 @@ impl BatchClient {
         let hosts = printable(&detach_record.replica_names().join(", "));
         let hint = match error {
             ReplicaGroupError::BatchRemoved => self.recovery_hint(),
+            ReplicaGroupError::OldBatch => {
+                let cancel = self.batch.command("cancel");
+                return Error::usage(error).with_hint(format!("wait until it has finished, or run: {cancel}"));
+            }
             _ => format!("try again when a majority of these hosts is up: {hosts}; {}", self.recovery_hint()),
         };
         Error::local(error).with_hint(hint)

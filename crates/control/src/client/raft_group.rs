@@ -3,12 +3,13 @@
 mod download_meter;
 mod idle_connections;
 mod log_stream;
-mod older_daemons;
+mod old_batch;
 mod result_stream;
 
 use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -21,25 +22,19 @@ use titan_platform::sync::lock;
 use titan_store::detached::DetachRecord;
 use titan_store::progress::{BatchProgress, RaftGroupProgress};
 use titan_store::request::{BatchRequest, BatchResponse};
-use titan_system::{BoxFuture, boxed};
-use tokio::sync::mpsc;
+use titan_system::boxed;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::replicas::{
-    FollowEvent, InitialBatchState, QueryOutcome, ReplicaDiagnostics, ReplicaGroup, ReplicaGroupError, ResultHandler,
-    explain_stall,
-};
+use super::replicas::{InitialBatchState, ReplicaDiagnostics, ReplicaGroupError, explain_stall};
 use super::wait::ResponseWaiter;
 use crate::connection::{BATCH_ALIAS_PREFIX, CallError, DaemonConnection, DaemonConnector, daemon_name};
 use crate::membership::Membership;
-use crate::protocol::{DaemonCall, DaemonReply, FollowStart, ReplicaStatus, RequestOutcome};
-use crate::result_query::ResultQuery;
-use crate::selection::LogSelection;
+use crate::protocol::{DaemonCall, DaemonReply, ReplicaStatus, RequestOutcome};
 use crate::transfer::UploadEntry;
 use crate::wire;
 use idle_connections::IdleConnections;
-use older_daemons::OlderDaemons;
+pub use old_batch::OldBatchState;
 
 /// How long to wait for the remaining replicas once the leader has responded.
 const GRACE_PERIOD_AFTER_LEADER_REPLY: Duration = Duration::from_millis(250);
@@ -63,7 +58,8 @@ pub(super) struct RaftGroup {
     /// [`Self::poll_replicas`] that spawned it, because that call does not wait for slow logins.
     restart_tasks: Mutex<BTreeMap<String, JoinSet<()>>>,
     restart_pacer: Arc<ConnectionPacer>,
-    older_daemons: OlderDaemons,
+    /// Whether this client has cancelled an old batch, whose agents no manager stops.
+    has_cancelled_old_batch: AtomicBool,
     idle_connections: IdleConnections,
 }
 
@@ -91,7 +87,7 @@ impl RaftGroup {
             connector,
             restart_tasks: Mutex::default(),
             restart_pacer: Arc::new(ConnectionPacer::for_launches()),
-            older_daemons: OlderDaemons::default(),
+            has_cancelled_old_batch: AtomicBool::new(false),
             idle_connections: IdleConnections::default(),
         })
     }
@@ -217,7 +213,7 @@ impl RaftGroup {
 
     /// Returns the leader's progress report. If none arrives within the election grace period, returns the progress
     /// that a replica computes from its log.
-    async fn current_status(&self) -> Result<BatchProgress, ReplicaGroupError> {
+    pub(super) async fn status(&self) -> Result<BatchProgress, ReplicaGroupError> {
         let deadline = Instant::now() + ELECTION_GRACE_PERIOD;
         loop {
             let (mut connection, status, host_errors) = self.poll_replicas().await?;
@@ -260,13 +256,20 @@ impl RaftGroup {
         let has_leader = |progress: &BatchProgress| {
             progress.group.as_ref().is_some_and(|group| group.has_quorum && group.leader.is_some())
         };
-        self.current_status().await.is_ok_and(|progress| progress.end_marker.is_some() || has_leader(&progress))
+        if let Ok(Some(state)) = self.old_batch_state().await {
+            return state != OldBatchState::Stopped;
+        }
+        self.status().await.is_ok_and(|progress| progress.end_marker.is_some() || has_leader(&progress))
     }
 
     /// Waits until a leader has recovered the batch, then returns the batch's membership.
     pub(super) async fn membership(&self) -> Result<Membership, ReplicaGroupError> {
-        self.current_status().await?;
-        Ok(self.poll_replicas().await?.0.call(&DaemonCall::Membership).await?)
+        self.status().await?;
+        let (mut connection, status, _) = self.poll_replicas().await?;
+        if status.old.is_some() {
+            return Err(ReplicaGroupError::OldBatch);
+        }
+        Ok(connection.call(&DaemonCall::Membership).await?)
     }
 
     /// Polls until another replica becomes the leader. Polling is necessary because a leader that is frozen or
@@ -283,128 +286,101 @@ impl RaftGroup {
             }
         }
     }
-}
 
-impl ReplicaGroup for RaftGroup {
-    fn status(&self) -> BoxFuture<'_, Result<BatchProgress, ReplicaGroupError>> {
-        Box::pin(self.current_status())
-    }
-
-    fn request<'a>(
-        &'a self,
-        request: &'a BatchRequest,
-        files: &'a [UploadEntry],
-        waiter: &'a ResponseWaiter<'_>,
-    ) -> BoxFuture<'a, Result<BatchResponse, ReplicaGroupError>> {
-        Box::pin(async move {
-            let call = DaemonCall::Request(serde_json::to_vec(request).map_err(io::Error::other)?);
-            let mut quorum_seen_at = Instant::now();
-            // A later leader may have been down during the upload.
-            let mut leader_with_files = None;
-            loop {
-                let (mut connection, status, host_errors) = self.poll_replicas().await?;
-                let group = group_progress(&status, &host_errors);
-                // A follower fetches the progress report from the leader for each status query, so a report proves that
-                // the leader is responsive. Without this check, the request could wait in the socket of a suspended
-                // leader.
-                if status.leader.is_some() && status.progress_json.is_some() {
-                    let needs_upload = !files.is_empty() && leader_with_files != status.leader;
-                    if needs_upload {
-                        self.connector.pace(&mut connection).await?;
-                    }
-                    let DaemonConnection { link, pacing, .. } = &mut connection;
-                    let mut stream = waiter.monitor(tokio::io::join(&mut *link.reader, &mut *link.writer));
-                    if needs_upload {
-                        self.connector.upload(&mut stream, pacing.is_some(), files, drop).await?;
-                        leader_with_files.clone_from(&status.leader);
-                    }
-                    waiter.record_send();
-                    let reply = async {
-                        wire::send(&mut stream, &call).await?;
-                        wire::receive::<DaemonReply<RequestOutcome>>(&mut stream, wire::STALL_TIMEOUT).await
-                    };
-                    let reply = tokio::select! {
-                        reply = reply => reply.ok(),
-                        () = self.wait_for_new_leader(&status) => None,
-                    };
-                    if let Some(Ok(RequestOutcome::Responded(response))) = reply {
-                        self.idle_connections.insert(connection);
-                        return Ok(response);
-                    }
-                } else {
-                    waiter.set_stall_reason(explain_stall(&group, status.replicas.len()));
-                }
-                if group.has_quorum {
-                    quorum_seen_at = Instant::now();
-                }
-                if quorum_seen_at.elapsed() > ELECTION_GRACE_PERIOD {
-                    return Err(ReplicaGroupError::NoQuorum { group, replica_count: status.replicas.len() });
-                }
-                sleep(RETRY_DELAY).await;
-            }
-        })
-    }
-
-    fn follow(
+    /// Uploads `files`, sends `request`, and waits until the leader has committed or rejected it.
+    pub(super) async fn request(
         &self,
-        start: FollowStart,
-        selection: LogSelection,
-        events: mpsc::Sender<FollowEvent>,
-    ) -> BoxFuture<'_, Result<(), ReplicaGroupError>> {
-        Box::pin(async move {
-            self.restart_daemons();
-            self.stream_log(start, selection, &events).await
-        })
-    }
-
-    fn read_results<'a>(
-        &'a self,
-        record_count: u64,
-        query: ResultQuery,
-        on_message: ResultHandler<'a>,
-    ) -> BoxFuture<'a, Result<QueryOutcome, ReplicaGroupError>> {
-        Box::pin(self.stream_results(record_count, query, on_message))
-    }
-
-    fn initial_state(&self) -> BoxFuture<'_, Result<InitialBatchState, ReplicaGroupError>> {
-        Box::pin(async {
-            let host = &self.detach_record.replicas[0];
-            let mut connection = self.connector.connect(host, &self.daemon_name_for(host)).await?;
-            let batch_id: String = connection.call(&DaemonCall::InitialState).await?;
-            let specification = wire::receive_chunked(&mut *connection.link.reader).await?;
-            let journal = wire::receive_chunked(&mut *connection.link.reader).await?;
-            InitialBatchState::parse(&batch_id, &specification, journal)
-        })
-    }
-
-    fn download_checkpoints<'a>(&'a self, directory: &'a Path) -> BoxFuture<'a, Result<(), ReplicaGroupError>> {
-        Box::pin(async move {
-            let (mut connection, _, _) = self.poll_replicas().await?;
-            self.connector.pace(&mut connection).await?;
-            Ok(connection.download(&DaemonCall::Checkpoints, directory).await?)
-        })
-    }
-
-    fn diagnostics(&self) -> BoxFuture<'_, Vec<ReplicaDiagnostics>> {
-        Box::pin(self.call_each(self.detach_record.replicas.iter(), &DaemonCall::Diagnostics))
-    }
-
-    fn remove(&self) -> BoxFuture<'_, Vec<String>> {
-        Box::pin(async move {
-            let mut remaining_hosts: Vec<&Host> = self.detach_record.hosts().collect();
-            // Let one replica forward the removal. This saves logins, and covers hosts that this machine cannot reach.
-            let connection = match self.idle_connections.take_any() {
-                Some(connection) => Some(connection),
-                None => self.poll_replicas().await.ok().map(|(connection, ..)| connection),
-            };
-            if let Some(mut connection) = connection
-                && let Ok(removed_hosts) = connection.call::<Vec<String>>(&DaemonCall::RemoveAll).await
-            {
-                remaining_hosts.retain(|host| !removed_hosts.contains(&host.name));
+        request: &BatchRequest,
+        files: &[UploadEntry],
+        waiter: &ResponseWaiter<'_>,
+    ) -> Result<BatchResponse, ReplicaGroupError> {
+        let call = DaemonCall::Request(serde_json::to_vec(request).map_err(io::Error::other)?);
+        let mut quorum_seen_at = Instant::now();
+        // A later leader may have been down during the upload.
+        let mut leader_with_files = None;
+        loop {
+            let (mut connection, status, host_errors) = self.poll_replicas().await?;
+            if let Some(old) = status.old {
+                return self.answer_for_old_batch(request, old, &status).await;
             }
-            let replies = self.call_each::<()>(remaining_hosts.into_iter(), &DaemonCall::Remove).await;
-            replies.into_iter().filter_map(|(host, reply)| reply.is_err().then_some(host)).collect()
-        })
+            let group = group_progress(&status, &host_errors);
+            // A follower fetches the progress report from the leader for each status query, so a report proves that
+            // the leader is responsive. Without this check, the request could wait in the socket of a suspended
+            // leader.
+            if status.leader.is_some() && status.progress_json.is_some() {
+                let needs_upload = !files.is_empty() && leader_with_files != status.leader;
+                if needs_upload {
+                    self.connector.pace(&mut connection).await?;
+                }
+                let link = &mut connection.link;
+                let mut stream = waiter.monitor(tokio::io::join(&mut *link.reader, &mut *link.writer));
+                if needs_upload {
+                    self.connector.upload(&mut stream, files, drop).await?;
+                    leader_with_files.clone_from(&status.leader);
+                }
+                waiter.record_send();
+                let reply = async {
+                    wire::send(&mut stream, &call).await?;
+                    wire::receive::<DaemonReply<RequestOutcome>>(&mut stream, wire::STALL_TIMEOUT).await
+                };
+                let reply = tokio::select! {
+                    reply = reply => reply.ok(),
+                    () = self.wait_for_new_leader(&status) => None,
+                };
+                if let Some(Ok(RequestOutcome::Responded(response))) = reply {
+                    self.idle_connections.insert(connection);
+                    return Ok(response);
+                }
+            } else {
+                waiter.set_stall_reason(explain_stall(&group, status.replicas.len()));
+            }
+            if group.has_quorum {
+                quorum_seen_at = Instant::now();
+            }
+            if quorum_seen_at.elapsed() > ELECTION_GRACE_PERIOD {
+                return Err(ReplicaGroupError::NoQuorum { group, replica_count: status.replicas.len() });
+            }
+            sleep(RETRY_DELAY).await;
+        }
+    }
+
+    /// Returns the state of the batch at the time when it was detached.
+    pub(super) async fn initial_state(&self) -> Result<InitialBatchState, ReplicaGroupError> {
+        let host = &self.detach_record.replicas[0];
+        let mut connection = self.connector.connect(host, &self.daemon_name_for(host)).await?;
+        let batch_id: String = connection.call(&DaemonCall::InitialState).await?;
+        let specification = wire::receive_chunked(&mut *connection.link.reader).await?;
+        let journal = wire::receive_chunked(&mut *connection.link.reader).await?;
+        InitialBatchState::parse(&batch_id, &specification, journal)
+    }
+
+    /// Downloads the checkpoints of the tasks that have not completed into a new directory.
+    pub(super) async fn download_checkpoints(&self, directory: &Path) -> Result<(), ReplicaGroupError> {
+        let (mut connection, _, _) = self.poll_replicas().await?;
+        self.connector.pace(&mut connection).await?;
+        Ok(connection.download(&DaemonCall::Checkpoints, directory).await?)
+    }
+
+    /// Returns the diagnostic log of each replica.
+    pub(super) async fn diagnostics(&self) -> Vec<ReplicaDiagnostics> {
+        self.call_each(self.detach_record.replicas.iter(), &DaemonCall::Diagnostics).await
+    }
+
+    /// Removes the batch from all hosts. Returns the hosts that could not be reached.
+    pub(super) async fn remove(&self) -> Vec<String> {
+        let mut remaining_hosts: Vec<&Host> = self.detach_record.hosts().collect();
+        // Let one replica forward the removal. This saves logins, and covers hosts that this machine cannot reach.
+        let connection = match self.idle_connections.take_any() {
+            Some(connection) => Some(connection),
+            None => self.poll_replicas().await.ok().map(|(connection, ..)| connection),
+        };
+        if let Some(mut connection) = connection
+            && let Ok(removed_hosts) = connection.call::<Vec<String>>(&DaemonCall::RemoveAll).await
+        {
+            remaining_hosts.retain(|host| !removed_hosts.contains(&host.name));
+        }
+        let replies = self.call_each::<()>(remaining_hosts.into_iter(), &DaemonCall::Remove).await;
+        replies.into_iter().filter_map(|(host, reply)| reply.is_err().then_some(host)).collect()
     }
 }
 
@@ -415,6 +391,7 @@ impl PollResponses {
         let rank = |status: &ReplicaStatus| {
             let reachable_count = status.replicas.len().saturating_sub(status.unreachable_replicas.len());
             (
+                status.old.and_then(old_batch::final_rank),
                 is_leader(status),
                 status.progress_json.is_some(),
                 status.leader.is_some(),
@@ -462,6 +439,9 @@ fn is_leader(status: &ReplicaStatus) -> bool {
 /// Returns the leader's progress report, if there is one.
 fn leader_progress(status: &ReplicaStatus, host_errors: &BTreeMap<String, String>) -> Option<BatchProgress> {
     let progress: BatchProgress = serde_json::from_slice(status.progress_json.as_ref()?).ok()?;
+    if let Some(old) = status.old {
+        return Some(old_batch::describe(progress, old, group_progress(status, host_errors)));
+    }
     Some(BatchProgress {
         group: Some(RaftGroupProgress { has_quorum: true, ..group_progress(status, host_errors) }),
         ..progress
@@ -501,6 +481,7 @@ mod tests {
             error: None,
             unreachable_replicas,
             progress_json: None,
+            old: None,
         }
     }
 

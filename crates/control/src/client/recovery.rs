@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use titan_config::Error;
 use titan_config::text::printable;
-use titan_store::detached::{DaemonProtocol, DetachRecord};
+use titan_store::detached::DetachRecord;
 
 use super::BatchClient;
 use super::raft_group::{RaftGroup, ReplicaPresence};
@@ -25,15 +25,15 @@ pub enum ReplicaSurvey {
 
 impl BatchClient {
     /// Asks every replica whether it still has the batch. `dead_hosts` are those that the user has declared dead.
+    ///
+    /// If the batch is recoverable, this stops the daemons of an earlier release that are left.
     pub async fn survey_replicas(
         &self,
         detach_record: &DetachRecord,
         dead_hosts: &[String],
     ) -> Result<ReplicaSurvey, Error> {
-        if detach_record.protocol != DaemonProtocol::Raft || detach_record.adopted_id.is_some() {
-            return Err(Error::usage(
-                "only a batch that this machine detached with Titan 0.3.0 or later can be recovered",
-            ));
+        if detach_record.adopted_id.is_some() {
+            return Err(Error::usage("only the machine that started the batch can recover it"));
         }
         let replica_names = detach_record.replica_names();
         if let Some(host) = dead_hosts.iter().find(|host| !replica_names.iter().any(|name| name == *host)) {
@@ -56,6 +56,10 @@ impl BatchClient {
         Ok(if is_working {
             ReplicaSurvey::Working
         } else if unreachable.is_empty() {
+            if matches!(group.old_batch_state().await, Ok(Some(_))) {
+                let concluded = group.conclude_old_batch(survivors.len(), /* is_cancelled */ false).await;
+                concluded.map_err(|error| self.replica_group_error(detach_record, &error))?;
+            }
             ReplicaSurvey::Recoverable(survivors)
         } else {
             ReplicaSurvey::Unreachable(unreachable)

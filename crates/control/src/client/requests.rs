@@ -1,7 +1,7 @@
 //! Sends requests to a batch's manager.
 //!
 //! A request is sent only to a manager that has just responded. This ensures that no request stays queued at a
-//! suspended manager, whichever version of Titan that manager runs. If the client exits after sending a request, the
+//! suspended manager. If the client exits after sending a request, the
 //! manager drops the request unless it has already applied it.
 
 use std::time::Duration;
@@ -15,7 +15,7 @@ use titan_store::request::{BatchRequest, BatchResponse};
 use tokio::time::sleep;
 
 use super::wait::ResponseWaiter;
-use super::{BatchClient, LOCAL_POLL_INTERVAL, legacy};
+use super::{BatchClient, LOCAL_POLL_INTERVAL};
 use crate::transfer::UploadEntry;
 
 const PING_INTERVAL: Duration = Duration::from_millis(500);
@@ -124,9 +124,6 @@ impl BatchClient {
         waiter: &ResponseWaiter<'_>,
     ) -> Result<Option<BatchResponse>, Error> {
         let batch_dir = &self.batch.path;
-        if legacy::try_send_request(batch_dir, request).await? {
-            return Ok(Some(Ok(())));
-        }
         // An installation or a handover without a manager responds to nothing, but stops at a cancel request.
         let wait_until_cancellable = async {
             while !mailbox::is_waiting_for_cancel(batch_dir) {
@@ -147,7 +144,6 @@ impl BatchClient {
 
     /// Waits until the local manager responds. Returns `false` if no local process accepts requests.
     async fn ping(&self) -> Result<bool, Error> {
-        // Titan 0.3.0 rejects pings, but a rejection also proves that the manager is responsive.
         Ok(self.call_local_mailbox(&BatchRequest::Ping).await?.is_some())
     }
 

@@ -25,7 +25,8 @@ use titan_system::{RealSystem, System};
 
 use super::BatchClient;
 use super::download::ResultAssembler;
-use super::replicas::{ReplicaGroup, ReplicaGroupError};
+use super::raft_group::RaftGroup;
+use super::replicas::ReplicaGroupError;
 use crate::record::{RecordHeader, referenced_result};
 use crate::selection::LogSelection;
 use results::LoadedResults;
@@ -48,7 +49,7 @@ pub struct SnapshotUpdater {
     pub view: BatchView,
     client: BatchClient,
     detach_record: DetachRecord,
-    replicas: Arc<dyn ReplicaGroup>,
+    replicas: Arc<RaftGroup>,
     /// `None` if the local journal is complete.
     log_copy: Option<LogCopy>,
     results: LoadedResults,
@@ -58,7 +59,6 @@ pub struct SnapshotUpdater {
 
 /// Copies the records of the replicated log that the local journal is missing into a snapshot.
 struct LogCopy {
-    dir: PathBuf,
     assembler: ResultAssembler,
     entries: EntryCopy,
     /// Whether a daemon has left out a part of a result.
@@ -129,7 +129,7 @@ impl SnapshotUpdater {
     async fn copy_new_records(&mut self) -> Result<(), Error> {
         self.view.progress.write(&self.snapshot.path)?;
         let Some(log_copy) = &mut self.log_copy else { return Ok(()) };
-        log_copy.catch_up(&*self.replicas).await
+        log_copy.catch_up(&self.replicas).await
     }
 }
 
@@ -158,7 +158,6 @@ impl LogCopy {
         assembler.selection = selection;
         let first_unapplied_position = recovered.download_positions.1;
         Ok(Some(Self {
-            dir: snapshot_dir.to_owned(),
             assembler,
             entries: EntryCopy { spool, journal, overlap, first_unapplied_position, failed_attempts: BTreeMap::new() },
             has_skipped_results: false,
@@ -166,7 +165,7 @@ impl LogCopy {
     }
 
     /// Copies the records that have been committed since the last call.
-    async fn catch_up(&mut self, replicas: &dyn ReplicaGroup) -> Result<(), Error> {
+    async fn catch_up(&mut self, replicas: &RaftGroup) -> Result<(), Error> {
         let Self { assembler, entries, .. } = self;
         self.has_skipped_results |= assembler
             .read_to_end(replicas, &mut |assembler, header, body| entries.add_record(assembler, header, body))

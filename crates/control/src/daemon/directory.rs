@@ -12,6 +12,10 @@
 //! | `raft.*` | the replicated log, which records everything since the handover |
 //! | `work/` | the leader's scratch files, which can be restored from `base/` and the replicated log |
 //! | `daemon.log*` | the diagnostic log |
+//! | `conclusion` | the end that a client has given to the log of an [old batch](super::old_batch) |
+//!
+//! A directory is named like its daemon's processes: `daemonKEY.PROTOCOL`. Up to protocol 11, the name has no
+//! protocol. Those of batch format 2 are `deputyKEY`, in a parent directory of their own, with other file names.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -19,13 +23,28 @@ use std::time::{Duration, SystemTime};
 use std::{fs, io};
 
 use titan_fs::{create_private_dir_all, create_private_file, parent_dir, sync};
-use titan_proto::codec;
+use titan_proto::{PROTOCOL_VERSION, codec};
 
+use crate::connection::DAEMON_NAME_PREFIX;
 use crate::membership::Membership;
 use crate::protocol::NO_BATCH_MESSAGE;
 
-const MEMBERSHIP_FILE: &str = "membership";
-const STARTED_FILE: &str = "started";
+const FORMAT_2_PREFIX: &str = "deputy";
+const KEY_DIGITS: usize = 24;
+
+/// Returns the name of this protocol's daemon with the same key as `name`, which may be of any protocol.
+pub(super) fn current_name(name: &str) -> String {
+    format!("{DAEMON_NAME_PREFIX}{}.{PROTOCOL_VERSION}", key_and_protocol(name).map_or(name, |(key, _)| key))
+}
+
+/// Splits a daemon's name into the part that is derived from the batch's secret and the protocol, if it has one.
+fn key_and_protocol(name: &str) -> Option<(&str, Option<u16>)> {
+    let rest = name.strip_prefix(DAEMON_NAME_PREFIX).or_else(|| name.strip_prefix(FORMAT_2_PREFIX))?;
+    match rest.split_at_checked(KEY_DIGITS)? {
+        (key, "") => Some((key, None)),
+        (key, suffix) => Some((key, Some(suffix.strip_prefix('.')?.parse().ok()?))),
+    }
+}
 
 #[derive(Debug, Clone)]
 pub(super) struct DaemonDir(PathBuf);
@@ -39,9 +58,34 @@ impl DaemonDir {
         &self.0
     }
 
+    pub(super) fn name(&self) -> &str {
+        self.0.file_name().and_then(|name| name.to_str()).unwrap_or_default()
+    }
+
+    /// Returns true if a daemon of an earlier protocol has created the directory.
+    pub(super) fn is_old(&self) -> bool {
+        key_and_protocol(self.name()).is_some_and(|(_, protocol)| protocol < Some(PROTOCOL_VERSION))
+    }
+
+    pub(super) fn is_format_2(&self) -> bool {
+        self.name().starts_with(FORMAT_2_PREFIX)
+    }
+
+    fn entry(&self, name: &str, name_in_format_2: &str) -> PathBuf {
+        self.0.join(if self.is_format_2() { name_in_format_2 } else { name })
+    }
+
+    fn membership_file(&self) -> PathBuf {
+        self.entry("membership", "appointment")
+    }
+
+    fn started_file(&self) -> PathBuf {
+        self.entry("started", "begun")
+    }
+
     /// Returns the directory that holds the batch's uploaded files, on top of which the replicated log is applied.
     pub(super) fn base_dir(&self) -> PathBuf {
-        self.0.join("base")
+        self.entry("base", "given")
     }
 
     /// Returns the directory that holds an upload until all replicas have received it.
@@ -54,11 +98,12 @@ impl DaemonDir {
     }
 
     pub(super) fn work_dir(&self) -> PathBuf {
-        self.0.join("work")
+        self.entry("work", "acting")
     }
 
     pub(super) fn read_membership(&self) -> io::Result<Option<Membership>> {
-        match fs::read(self.0.join(MEMBERSHIP_FILE)) {
+        match fs::read(self.membership_file()) {
+            Ok(bytes) if self.is_format_2() => Membership::from_format_2(&bytes).map(Some),
             Ok(bytes) => codec::decode_large(&bytes).map(Some).map_err(io::Error::other),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
             Err(error) => Err(error),
@@ -69,7 +114,7 @@ impl DaemonDir {
     pub(super) fn stage(&self, membership: &Membership) -> io::Result<()> {
         create_private_dir_all(&self.0)?;
         titan_fs::replace_and_sync(
-            &self.0.join(MEMBERSHIP_FILE),
+            &self.membership_file(),
             &codec::encode_large(membership).map_err(io::Error::other)?,
         )?;
         sync::sync(&self.0)?;
@@ -77,22 +122,22 @@ impl DaemonDir {
     }
 
     pub(super) fn is_staged(&self) -> bool {
-        self.0.join(MEMBERSHIP_FILE).exists()
+        self.membership_file().exists()
     }
 
     pub(super) fn mark_started(&self) -> io::Result<()> {
         // If the file exists, truncating it updates its modification time.
-        create_private_file(&self.0.join(STARTED_FILE)).map(drop)
+        create_private_file(&self.started_file()).map(drop)
     }
 
     pub(super) fn is_started(&self) -> bool {
-        self.0.join(STARTED_FILE).exists()
+        self.started_file().exists()
     }
 
     pub(super) fn remove(&self) {
         // Remove the membership first. Otherwise, an interrupted removal could leave a replica that restarts with its
         // membership but has forgotten how it voted in Raft elections.
-        let _ = fs::remove_file(self.0.join(MEMBERSHIP_FILE));
+        let _ = fs::remove_file(self.membership_file());
         let _ = fs::remove_dir_all(&self.0);
     }
 }
@@ -126,16 +171,18 @@ impl DaemonRootDir {
         titan_fs::private_dir::ensure(&fallback).map(|()| Self(fallback))
     }
 
-    pub(super) fn new(path: &Path) -> Self {
-        Self(path.to_owned())
-    }
-
+    /// Returns the directory of the daemon called `name`, or that of an earlier protocol's daemon with the same key.
     pub(super) fn daemon_dir(&self, name: &str) -> DaemonDir {
-        DaemonDir(self.0.join(name))
+        let is_predecessor = |dir: &DaemonDir| dir.is_old() && current_name(dir.name()) == name;
+        self.daemon_dirs().find(is_predecessor).unwrap_or_else(|| DaemonDir(self.0.join(name)))
     }
 
-    fn daemon_names(&self) -> impl Iterator<Item = String> {
-        fs::read_dir(&self.0).into_iter().flatten().flatten().filter_map(|entry| entry.file_name().into_string().ok())
+    fn daemon_dirs(&self) -> impl Iterator<Item = DaemonDir> {
+        let format_2_fallback =
+            PathBuf::from(format!("/var/tmp/titan-deputies-{}", rustix::process::geteuid().as_raw()));
+        let format_2_roots = [self.0.with_file_name("deputies"), format_2_fallback];
+        let roots = format_2_roots.into_iter().filter(|root| titan_fs::private_dir::is_private(root));
+        std::iter::once(self.0.clone()).chain(roots).flat_map(|root| titan_fs::cache::dir_entries(&root)).map(DaemonDir)
     }
 
     /// Removes the directories of stopped daemons that have not been modified for `retention_period`, if their batch
@@ -143,13 +190,13 @@ impl DaemonRootDir {
     pub(super) fn remove_stale(&self, retention_period: Duration, is_running: impl Fn(&str) -> bool) {
         #[expect(clippy::disallowed_methods, reason = "file modification times use the wall clock")]
         let now = SystemTime::now();
-        for name in self.daemon_names().filter(|name| !self.daemon_dir(name).is_started()) {
-            let files = fs::read_dir(self.0.join(&name)).into_iter().flatten().flatten();
+        for dir in self.daemon_dirs().filter(|dir| !dir.is_started()) {
+            let files = fs::read_dir(dir.path()).into_iter().flatten().flatten();
             let last_modified = files.filter_map(|file| file.metadata().ok()?.modified().ok()).max();
             if last_modified.is_some_and(|time| now.duration_since(time).is_ok_and(|age| age > retention_period))
-                && !is_running(&name)
+                && !is_running(dir.name())
             {
-                self.daemon_dir(&name).remove();
+                dir.remove();
             }
         }
     }
@@ -160,9 +207,10 @@ impl DaemonRootDir {
         id_prefix: &str,
         is_running: impl Fn(&str) -> bool,
     ) -> Result<String, BatchLookupError> {
-        let started_names = self.daemon_names().filter(|name| self.daemon_dir(name).is_started());
-        let ids_and_names: Vec<(String, String)> = started_names
-            .filter_map(|name| Some((self.daemon_dir(&name).read_membership().ok()??.batch_id, name)))
+        let ids_and_names: Vec<(String, String)> = self
+            .daemon_dirs()
+            .filter(DaemonDir::is_started)
+            .filter_map(|dir| Some((dir.read_membership().ok()??.batch_id, dir.name().to_owned())))
             .collect();
         let available_ids = Vec::from_iter(ids_and_names.iter().map(|(id, _)| id.clone()).collect::<BTreeSet<_>>());
         if available_ids.iter().filter(|id| id.starts_with(id_prefix)).count() > 1 {
@@ -181,6 +229,8 @@ impl DaemonRootDir {
     /// become empty, because they may have been created only for a daemon. The fallback in `/var/tmp` has no such
     /// ancestors.
     pub(super) fn remove_if_empty(&self) {
+        // This fails if there is no such directory, or if it has other batches.
+        let _ = fs::remove_dir(self.0.with_file_name("deputies"));
         let home = dirs::home_dir().unwrap_or_default();
         let max_dir_count = if self.0.starts_with("/var/tmp") { 1 } else { 4 };
         for dir in self.0.ancestors().take(max_dir_count) {
@@ -220,7 +270,20 @@ mod tests {
         }
         root.remove_stale(Duration::from_secs(3_600), |name| name == "running");
         let expected = ["recent", "running", "started"].map(String::from).into();
-        assert_eq!(root.daemon_names().collect::<BTreeSet<_>>(), expected);
+        assert_eq!(root.daemon_dirs().map(|dir| dir.name().to_owned()).collect::<BTreeSet<_>>(), expected);
+    }
+
+    #[test]
+    fn directory_of_an_earlier_protocol_is_found_by_its_key() {
+        let name = |key: &str, suffix: &str| format!("daemon{}{suffix}", key.repeat(KEY_DIGITS));
+        let (unnumbered, earlier, later) = (name("a", ""), name("b", ".11"), name("c", ".999"));
+        let (_temp_dir, root) = root_with(&[(&unnumbered, "a"), (&earlier, "b"), (&later, "c")]);
+        for old_name in [&unnumbered, &earlier] {
+            let dir = root.daemon_dir(&current_name(old_name));
+            assert!(dir.name() == old_name && dir.is_old());
+        }
+        let dir = root.daemon_dir(&current_name(&later));
+        assert!(dir.name() == current_name(&later) && !dir.is_old());
     }
 
     #[test]

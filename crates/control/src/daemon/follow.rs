@@ -6,13 +6,14 @@ use std::io;
 use std::time::Duration;
 
 use titan_platform::sync::lock;
-use titan_raft::{BoxedStream, LogRecord, Raft, StoredRecord};
+use titan_raft::{BoxedStream, LogRecord, StoredRecord};
 use tokio::io::{AsyncReadExt, AsyncWrite, split};
 use tokio::sync::Mutex;
 use tokio::sync::broadcast::error::RecvError;
 use tokio::time::sleep;
 
 use super::Daemon;
+use super::committed_log::CommittedLog;
 use super::log_filter::LogFilter;
 use super::logged_results::LoggedResults;
 use super::server::{Caller, replica_status};
@@ -25,13 +26,6 @@ const STATUS_INTERVAL: Duration = Duration::from_secs(1);
 
 /// For each batch of records that is sent, the backlog is counted this many batches further.
 const COUNTED_READS_PER_READ: usize = 256;
-
-/// Whether the client knows [`FollowMessage::Backlog`].
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum BacklogReports {
-    Sent,
-    Omitted,
-}
 
 /// The bodies that a client still needs.
 struct Backlog {
@@ -53,7 +47,7 @@ impl Backlog {
     /// Counts `records`, which start at `position` and are about to be sent. If they carry results, counts on.
     fn update(
         &mut self,
-        raft: &Raft,
+        log: &dyn CommittedLog,
         filter: &mut LogFilter,
         position: u64,
         records: &[StoredRecord],
@@ -65,7 +59,7 @@ impl Backlog {
         self.count(filter, records.get((self.end_position - position) as usize..).unwrap_or_default())?;
         if self.bytes >= MAX_READ_BYTES as u64 / 2 {
             for _ in 0..COUNTED_READS_PER_READ {
-                match raft.read(self.end_position, MAX_READ_BYTES)? {
+                match log.read(self.end_position, MAX_READ_BYTES)? {
                     records if records.is_empty() => break,
                     records => self.count(filter, &records)?,
                 }
@@ -80,16 +74,15 @@ pub(super) async fn stream(
     daemon: &Daemon,
     start: FollowStart,
     selection: LogSelection,
-    backlog_reports: BacklogReports,
     stream: BoxedStream,
 ) -> io::Result<()> {
-    let results = LoggedResults::new(daemon.raft()?, &daemon.result_index);
+    let results = LoggedResults::new(daemon.committed_log()?, &daemon.result_index);
     let filter = LogFilter::new(selection, start.stored_result_bytes, results);
     let _download_guard = daemon.active_downloads.subscribe();
     let (mut reader, writer) = split(stream);
     let writer = Mutex::new(writer);
     tokio::select! {
-        result = send_records_and_notifications(daemon, start.position, filter, backlog_reports, &writer) => result,
+        result = send_records_and_notifications(daemon, start.position, filter, &writer) => result,
         result = send_status_periodically(daemon, &writer) => result,
         // The client sends nothing, so a completed read means that it has disconnected.
         _ = reader.read_u8() => Ok(()),
@@ -106,16 +99,15 @@ async fn send_records_and_notifications(
     daemon: &Daemon,
     mut position: u64,
     mut filter: LogFilter,
-    backlog_reports: BacklogReports,
     writer: &Mutex<impl AsyncWrite + Unpin>,
 ) -> io::Result<()> {
-    let raft = daemon.raft()?;
+    let log = daemon.committed_log()?;
     if filter.needs_history() {
-        let (base_dir, raft) = (daemon.directory.base_dir(), raft.clone());
-        filter = daemon.run_blocking(move || filter.read_history(&base_dir, &raft).map(|()| filter)).await?;
+        let (base_dir, log) = (daemon.directory.base_dir(), log.clone());
+        filter = daemon.run_blocking(move || filter.read_history(&base_dir, &*log).map(|()| filter)).await?;
     }
     let mut backlog = Backlog { end_position: position, bytes: 0 };
-    let mut raft_status = raft.status();
+    let mut log_status = log.status();
     let mut notifications = daemon.notification_sender.subscribe();
     // Start with the latest notification about each host, which the client has missed.
     let host_notifications: Vec<Vec<u8>> =
@@ -130,12 +122,12 @@ async fn send_records_and_notifications(
         Err(RecvError::Closed) => Err(io::ErrorKind::BrokenPipe.into()),
     };
     loop {
-        let records = raft.read(position, MAX_READ_BYTES)?;
+        let records = log.read(position, MAX_READ_BYTES)?;
         if records.is_empty() {
             send(writer, &FollowMessage::UpToDate).await?;
             loop {
                 let received = tokio::select! {
-                    wait_result = raft_status.wait_for(|status| status.committed_count > position) => {
+                    wait_result = log_status.wait_for(|status| status.committed_count > position) => {
                         wait_result.map_err(io::Error::other)?;
                         break;
                     }
@@ -145,8 +137,8 @@ async fn send_records_and_notifications(
             }
         }
         filter.catch_up()?;
-        backlog.update(&raft, &mut filter, position, &records)?;
-        if backlog.bytes > 0 && backlog_reports == BacklogReports::Sent {
+        backlog.update(&*log, &mut filter, position, &records)?;
+        if backlog.bytes > 0 {
             send(writer, &FollowMessage::Backlog(backlog.bytes)).await?;
         }
         position += records.len() as u64;

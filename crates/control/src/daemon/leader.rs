@@ -130,12 +130,8 @@ async fn run_as_leader(
     requests: mpsc::Receiver<RequestEnvelope>,
 ) -> io::Result<()> {
     tracing::info!("elected leader; recovering the batch");
-    let format_version = recovery::read_format_version(&daemon.directory.base_dir())?;
-    // The daemons of earlier releases accept an upload only if all replicas have it.
-    if format_version >= super::missed_uploads::FIRST_FORMAT {
-        super::missed_uploads::catch_up(daemon).await;
-    }
-    let journal = BatchJournal::new(Arc::new(ReplicatedLog::new(leadership.clone(), format_version)));
+    super::missed_uploads::catch_up(daemon).await;
+    let journal = BatchJournal::new(Arc::new(ReplicatedLog::new(leadership.clone())));
     let mut on_finish = None;
     if let Some(mut recovered) = recovery::recover(daemon, raft, &journal, work_dir).await? {
         // A downloading client removes the batch from its hosts as soon as the batch finishes. Count the user's

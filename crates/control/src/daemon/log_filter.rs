@@ -8,8 +8,9 @@ use bytes::Bytes;
 use titan_manager::ManagerRecord;
 use titan_manager::journal::{JournalEntry, OutputNote, OutputNoteKind};
 use titan_proto::id::{AttemptId, JobId};
-use titan_raft::{LogRecord, Raft, StoredRecord};
+use titan_raft::{LogRecord, StoredRecord};
 
+use super::committed_log::CommittedLog;
 use super::logged_results::{LoggedResults, NextOutput};
 use super::recovery;
 use crate::record::{RecordHeader, encode_entries_header, referenced_result};
@@ -42,9 +43,9 @@ impl LogFilter {
     }
 
     /// Reads the whole log, because a stream may start in the middle of a result, and after its task was assigned.
-    pub(super) fn read_history(&mut self, base_dir: &Path, raft: &Raft) -> io::Result<()> {
+    pub(super) fn read_history(&mut self, base_dir: &Path, log: &dyn CommittedLog) -> io::Result<()> {
         if !self.selection.results_by_job.is_empty() {
-            recovery::replay(base_dir, raft, |entry| self.observe_entry(&entry))?;
+            recovery::replay(base_dir, log, |entry| self.observe_entry(&entry))?;
         }
         self.catch_up()
     }

@@ -8,8 +8,9 @@ use bytes::Bytes;
 use titan_platform::sync::lock;
 use titan_proto::capture::{CaptureChannel, HEADER_BYTES, parse_header};
 use titan_proto::id::AttemptId;
-use titan_raft::{Raft, StoredRecord};
+use titan_raft::StoredRecord;
 
+use super::committed_log::CommittedLog;
 use crate::record::RecordHeader;
 use crate::result_query::OutputCursor;
 
@@ -51,22 +52,22 @@ pub(super) enum NextOutput {
 
 /// A reader of the results. Its methods block on the disk.
 pub(super) struct LoggedResults {
-    raft: Raft,
+    log: Arc<dyn CommittedLog>,
     index: Arc<Mutex<ResultIndex>>,
     /// The position, the offset and the body of the chunk that was read last.
     last_chunk: Option<(u64, u64, Bytes)>,
 }
 
 impl LoggedResults {
-    pub(super) fn new(raft: Raft, index: &Arc<Mutex<ResultIndex>>) -> Self {
-        Self { raft, index: Arc::clone(index), last_chunk: None }
+    pub(super) fn new(log: Arc<dyn CommittedLog>, index: &Arc<Mutex<ResultIndex>>) -> Self {
+        Self { log, index: Arc::clone(index), last_chunk: None }
     }
 
     /// Makes the records that have been committed since the last call readable.
     pub(super) fn catch_up(&self) -> io::Result<()> {
         loop {
             let mut index = lock(&self.index);
-            let records = self.raft.read(index.end_position, MAX_READ_BYTES)?;
+            let records = self.log.read(index.end_position, MAX_READ_BYTES)?;
             if records.is_empty() {
                 return Ok(());
             }
@@ -84,7 +85,7 @@ impl LoggedResults {
         let (chunk_offset, body) = match self.last_chunk.take() {
             Some((last_position, chunk_offset, body)) if last_position == position => (chunk_offset, body),
             _ => {
-                let record = self.raft.read(position, 0)?.swap_remove(0);
+                let record = self.log.read(position, 0)?.swap_remove(0);
                 let chunk = RecordHeader::decode_result_chunk(&record.header)?;
                 (chunk.expect("the index lists only chunks").1, record.body()?)
             }

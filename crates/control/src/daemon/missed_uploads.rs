@@ -22,9 +22,6 @@ use crate::transfer::{self, UploadEntry};
 use crate::upload::upload_in_full;
 use crate::wire;
 
-/// The first batch format whose replicas all take part in this.
-pub(super) const FIRST_FORMAT: u8 = 5;
-
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// The subdirectory of a replica's base directory that holds the uploads which another replica may lack. Each has a
@@ -81,11 +78,7 @@ async fn copy_to(daemon: &Daemon, peers: &mut Vec<NodeId>, entries: &[UploadEntr
         // again.
         let leader = daemon.raft().ok().and_then(|raft| raft.status().borrow().leader);
         let has_majority = (peers.len() + 1) * 2 > membership.replicas.len();
-        let can_catch_up = || {
-            super::recovery::read_format_version(&daemon.directory.base_dir())
-                .is_ok_and(|format| format >= FIRST_FORMAT)
-        };
-        if !has_majority || !can_catch_up() || leader.is_none_or(|leader| leader == id) {
+        if !has_majority || leader.is_none_or(|leader| leader == id) {
             let host = membership.host_name(id);
             return Err(io::Error::other(format!("cannot copy files to the manager replica on {host}: {error}")));
         }

@@ -21,24 +21,27 @@
 //! - [`added_daemons`]: tracks the daemons that are added while the batch runs.
 //! - [`directory`]: the daemon's files.
 //! - [`network`], [`tls`]: the daemon's connections.
-//! - [`process`]: the daemon's processes.
-//! - [`legacy`]: connects to and restarts the daemons of Titan 0.2.0.
+//! - [`process`], [`roles`]: the daemon's processes.
+//! - [`old_batch`]: reads the directory of a daemon of an earlier protocol, instead of running a replica.
+//! - [`committed_log`]: the interface through which both kinds of log are read.
 
 mod added_daemons;
 mod checkpoints;
+mod committed_log;
 mod directory;
 mod follow;
 mod leader;
-mod legacy;
 mod log_filter;
 mod logged_results;
 mod missed_uploads;
 mod network;
+mod old_batch;
 pub mod process;
 mod recovery;
 mod replicated_log;
 mod restart;
 mod result_queries;
+mod roles;
 mod server;
 mod tls;
 mod transport;
@@ -71,9 +74,11 @@ pub use crate::protocol::{AgentLaunchSpec, ListenerInfo};
 use crate::protocol::{DaemonCall, DaemonReply, NO_BATCH_MESSAGE, UnreachablePeers};
 use crate::wire;
 use crate::wire::REPLY_TIMEOUT;
+use committed_log::CommittedLog;
 use directory::DaemonDir;
 use leader::LeaderContext;
 pub use network::DaemonNetwork;
+use old_batch::OldBatch;
 use server::Caller;
 
 /// Time without any connection after which a daemon that has not reached the *started* state exits.
@@ -91,6 +96,8 @@ const MAX_QUEUED_NOTIFICATIONS: usize = 4_096;
 /// The state of a host daemon.
 pub struct Daemon {
     directory: DaemonDir,
+    /// Set if the directory is that of an earlier protocol. The daemon then only reads it.
+    old_batch: Option<Arc<OldBatch>>,
     /// The host's blob cache, which its agents use too.
     cache_dir: Option<PathBuf>,
     system: Arc<dyn System>,
@@ -130,8 +137,10 @@ impl Daemon {
         transport: Arc<dyn Transport>,
         clients: mpsc::Receiver<BoxedStream>,
     ) -> io::Result<()> {
+        let directory = DaemonDir::new(directory);
         let daemon = Arc::new(Self {
-            directory: DaemonDir::new(directory),
+            old_batch: directory.is_old().then(|| OldBatch::open(directory.clone())).transpose()?.map(Arc::new),
+            directory,
             cache_dir,
             system,
             network,
@@ -154,12 +163,14 @@ impl Daemon {
         // Accept connections in separate tasks, because the leader's recovery and its manager sometimes block this
         // task.
         let mut background_tasks = JoinSet::new();
-        background_tasks.spawn(boxed(Arc::clone(&daemon).restore_listener()));
+        if daemon.old_batch.is_none() {
+            background_tasks.spawn(boxed(Arc::clone(&daemon).restore_listener()));
+        }
         background_tasks.spawn(boxed(Arc::clone(&daemon).accept_connections(clients)));
         let should_keep_directory = tokio::select! {
             never = leader::run(&daemon) => match never {},
             () = daemon.wait_for_removal() => false,
-            () = daemon.wait_until_idle() => daemon.directory.is_staged(),
+            () = daemon.wait_until_idle() => daemon.directory.is_staged() || daemon.old_batch.is_some(),
         };
         background_tasks.shutdown().await;
         lock(&daemon.raft_tasks).abort_all();
@@ -172,6 +183,10 @@ impl Daemon {
     /// Restores the state that a previous daemon process persisted, if any.
     fn restore(&self) -> io::Result<()> {
         let Some(membership) = self.directory.read_membership()? else { return Ok(()) };
+        if self.old_batch.is_some() {
+            *lock(&self.membership) = Some(Arc::new(membership));
+            return Ok(());
+        }
         tracing::info!(batch = membership.batch_id, "the daemon has restarted");
         self.configure(membership)?;
         if self.directory.is_started() {
@@ -242,6 +257,13 @@ impl Daemon {
         self.raft.borrow().clone().ok_or_else(|| io::Error::other("this host is not a manager replica"))
     }
 
+    fn committed_log(&self) -> io::Result<Arc<dyn CommittedLog>> {
+        match &self.old_batch {
+            Some(old_batch) => Ok(old_batch.clone()),
+            None => Ok(Arc::new(self.raft()?)),
+        }
+    }
+
     fn is_started(&self) -> bool {
         self.is_started.load(Ordering::Acquire)
     }
@@ -251,7 +273,7 @@ impl Daemon {
     fn start(&self) -> io::Result<bool> {
         let membership = self.membership()?;
         let mut raft_tasks = lock(&self.raft_tasks);
-        if self.is_started() {
+        if self.is_started() || self.old_batch.is_some() {
             return Ok(false);
         }
         if !self.directory.is_staged() {

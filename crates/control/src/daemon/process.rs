@@ -26,17 +26,16 @@ use titan_system::{RealSystem, boxed};
 use tokio::net::UnixListener;
 use tokio::sync::mpsc;
 
-use super::directory::DaemonRootDir;
+use super::directory::{DaemonRootDir, current_name};
 use super::network::TlsNetwork;
-use super::{ABANDONMENT_TIMEOUT, Daemon, legacy};
+use super::roles::{self, SERVE_ROLE, SUPERVISE_ROLE, find_processes};
+use super::{ABANDONMENT_TIMEOUT, Daemon};
 use crate::connection::{BATCH_ALIAS_PREFIX, DAEMON_NAME_PREFIX};
-use crate::{diagnostics, legacy_names};
+use crate::diagnostics;
 
-const SUPERVISE_ROLE: &str = "supervise";
-const SERVE_ROLE: &str = "serve";
 /// Maximum time to wait for a daemon to accept connections.
-pub(super) const START_TIMEOUT: Duration = Duration::from_secs(20);
-pub(super) const RETRY_DELAY: Duration = Duration::from_millis(20);
+const START_TIMEOUT: Duration = Duration::from_secs(20);
+const RETRY_DELAY: Duration = Duration::from_millis(20);
 /// Minimum time between two starts of the `serve` process.
 const RESTART_INTERVAL: Duration = Duration::from_secs(1);
 const RELAY_BUFFER_BYTES: usize = 64 << 10;
@@ -44,11 +43,11 @@ const RELAY_BUFFER_BYTES: usize = 64 << 10;
 /// Runs the daemon process that `args` selects, where `args` are the arguments after `titan agent`. Returns `None` if
 /// they select a regular agent.
 pub fn main(args: &[String]) -> Option<ExitCode> {
-    let result = match args.first()? {
-        name if name.starts_with(DAEMON_NAME_PREFIX) => run(name, args.get(1).map(String::as_str)),
-        name if name.starts_with(legacy_names::DAEMON_NAME_PREFIX) => legacy::run(name),
-        _ => return None,
-    };
+    let name = args.first()?;
+    if !name.starts_with(DAEMON_NAME_PREFIX) {
+        return None;
+    }
+    let result = run(name, args.get(1).map(String::as_str));
     Some(result.inspect_err(|error| eprintln!("titan: {error}")).map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS))
 }
 
@@ -63,6 +62,7 @@ fn run(name: &str, role: Option<&str>) -> io::Result<()> {
                 .map_err(io::Error::other)?
         }
     };
+    let name = current_name(&name);
     let _ = rustix::process::setsid();
     let socket = locate_socket(&name)?;
     match role {
@@ -72,13 +72,13 @@ fn run(name: &str, role: Option<&str>) -> io::Result<()> {
     }
 }
 
-pub(super) fn locate_socket(name: &str) -> io::Result<AgentSocket> {
-    AgentSocket::locate(name)
+fn locate_socket(name: &str) -> io::Result<AgentSocket> {
+    roles::locate_socket(name)
         .ok_or_else(|| io::Error::other("cannot create a private directory in /tmp, /var/tmp or /dev/shm"))
 }
 
-pub(super) fn is_running(name: &str) -> bool {
-    AgentSocket::locate(name).is_some_and(|socket| socket.connect().is_ok())
+fn is_running(name: &str) -> bool {
+    !find_processes(name).is_empty()
 }
 
 fn connect_or_start(name: &str, socket: &AgentSocket) -> io::Result<UnixStream> {
@@ -107,7 +107,7 @@ fn start_supervisor(name: &str, socket: &AgentSocket) -> io::Result<bool> {
     Ok(BufReader::new(stdout).read_line(&mut String::new())? > 0)
 }
 
-pub(super) fn relay_stdio(daemon_stream: UnixStream) -> io::Result<()> {
+fn relay_stdio(daemon_stream: UnixStream) -> io::Result<()> {
     let mut replies = daemon_stream.try_clone()?;
     thread::spawn(move || {
         let _ = copy_and_flush(&mut io::stdin().lock(), &mut &daemon_stream);
@@ -154,9 +154,12 @@ fn serve(name: &str, socket: &AgentSocket) -> io::Result<()> {
     // Agents outlive this process, so they must not inherit the descriptor of the liveness lock.
     close_others_on_exec();
     let root = DaemonRootDir::find_or_create()?;
-    root.remove_stale(ABANDONMENT_TIMEOUT, |other_name| other_name == name || is_running(other_name));
+    root.remove_stale(ABANDONMENT_TIMEOUT, is_running);
     let directory = root.daemon_dir(name);
-    diagnostics::log_to_directory(directory.path());
+    // The log in an old directory belongs to the old daemon.
+    if !directory.is_old() {
+        diagnostics::log_to_directory(directory.path());
+    }
     // Abort on panic, because unwinding would drop the manager, which makes the agents stop their tasks. After an
     // abort, the tasks keep running, and the next leader takes them over.
     std::panic::set_hook(Box::new(|panic| {

@@ -23,6 +23,7 @@ use titan_store::specification::BatchSpecification;
 use titan_store::spool::Spool;
 use titan_store::{specification, view};
 
+use super::committed_log::CommittedLog;
 use super::replicated_log::MAX_BODY_BYTES;
 use super::{Daemon, added_daemons, work_files};
 use crate::daemon_hosts::login_nodes;
@@ -46,12 +47,12 @@ pub(super) struct RecoveredBatch {
 /// unfinished attempt.
 pub(super) fn replay(
     base_dir: &Path,
-    raft: &Raft,
+    log: &dyn CommittedLog,
     mut on_entry: impl FnMut(JournalEntry),
 ) -> io::Result<BTreeMap<AttemptId, u64>> {
     view::read_journal(base_dir, &mut on_entry).map_err(io::Error::other)?;
     let mut unfinished_result_lengths = BTreeMap::new();
-    for_each_record(raft, |record| {
+    for_each_record(log, |record| {
         match RecordHeader::decode(&record.header)? {
             RecordHeader::Empty => {}
             RecordHeader::ResultChunk { attempt, offset } => {
@@ -70,10 +71,13 @@ pub(super) fn replay(
     Ok(unfinished_result_lengths)
 }
 
-fn for_each_record(raft: &Raft, mut on_record: impl FnMut(StoredRecord) -> io::Result<()>) -> io::Result<()> {
+fn for_each_record(
+    log: &dyn CommittedLog,
+    mut on_record: impl FnMut(StoredRecord) -> io::Result<()>,
+) -> io::Result<()> {
     let mut position = 0;
     loop {
-        let records = raft.read(position, MAX_READ_BYTES)?;
+        let records = log.read(position, MAX_READ_BYTES)?;
         if records.is_empty() {
             return Ok(());
         }
@@ -86,17 +90,7 @@ fn for_each_record(raft: &Raft, mut on_record: impl FnMut(StoredRecord) -> io::R
 
 pub(super) fn read_specification(base_dir: &Path) -> io::Result<BatchSpecification> {
     BatchSpecification::from_bytes(&fs_err::read(base_dir.join(specification::SPECIFICATION_FILE))?)
-        .ok_or_else(incompatible_version_error)
-}
-
-/// Returns the version of the storage format with which the batch was started.
-pub(super) fn read_format_version(base_dir: &Path) -> io::Result<u8> {
-    specification::parse_format(&fs_err::read(base_dir.join(specification::SPECIFICATION_FILE))?)
-        .ok_or_else(incompatible_version_error)
-}
-
-fn incompatible_version_error() -> io::Error {
-    io::Error::other("the batch was started by an incompatible version of Titan")
+        .ok_or_else(|| io::Error::other("the batch was started by an incompatible version of Titan"))
 }
 
 /// Rebuilds the batch in `work_dir`. Returns `None` if the batch has already finished.

@@ -23,9 +23,6 @@ pub(super) struct ReplicatedLog {
     leadership: Leadership,
     commit_status: watch::Receiver<CommitStatus>,
     buffer: Mutex<ProposalBuffer>,
-    /// The version of the storage format with which the batch was started. Journal entries that this format does not
-    /// support are omitted, because other replicas may still run the release of Titan that started the batch.
-    format_version: u8,
 }
 
 /// The contents of the next proposal. Chunks of task results are proposed before the journal entries, because the
@@ -80,15 +77,15 @@ impl ProposalBuffer {
 }
 
 impl ReplicatedLog {
-    pub(super) fn new(leadership: Leadership, format_version: u8) -> Self {
-        Self { commit_status: leadership.committed(), leadership, buffer: Mutex::default(), format_version }
+    pub(super) fn new(leadership: Leadership) -> Self {
+        Self { commit_status: leadership.committed(), leadership, buffer: Mutex::default() }
     }
 }
 
 impl BatchLog for ReplicatedLog {
     fn append(&self, entries: &mut dyn Iterator<Item = JournalEntry>, _result_file: Option<PathBuf>) -> u64 {
         let mut buffer = lock(&self.buffer);
-        buffer.entries.extend(entries.filter(|entry| entry.is_supported_by_format(self.format_version)));
+        buffer.entries.extend(entries);
         buffer.pending_position()
     }
 

@@ -31,14 +31,13 @@ pub(super) async fn answer(
     stream: &mut BoxedStream,
 ) -> io::Result<()> {
     let _download_guard = daemon.active_downloads.subscribe();
-    let raft = daemon.raft()?;
-    let mut raft_status = raft.status();
-    if timeout(REPLY_TIMEOUT / 2, raft_status.wait_for(|status| status.committed_count >= record_count)).await.is_err()
-    {
+    let log = daemon.committed_log()?;
+    let mut log_status = log.status();
+    if timeout(REPLY_TIMEOUT / 2, log_status.wait_for(|status| status.committed_count >= record_count)).await.is_err() {
         let reply: DaemonReply<ResultMessage> = Err("the manager replica lags behind the others".to_owned());
         return wire::send(stream, &reply).await;
     }
-    let mut results = LoggedResults::new(raft, &daemon.result_index);
+    let mut results = LoggedResults::new(log, &daemon.result_index);
     let base_dir = daemon.directory.base_dir();
     let (sender, mut messages) = mpsc::channel(MAX_QUEUED_MESSAGES);
     let read = async move {

@@ -13,12 +13,11 @@ use titan_store::{journal, specification};
 use titan_system::BoxFuture;
 use tokio::io::AsyncReadExt;
 
-use super::follow::BacklogReports;
+use super::old_batch::OldBatch;
 use super::{Daemon, checkpoints, follow, leader, recovery, result_queries, upload};
 use crate::membership::{Membership, NodeId};
 use crate::paced_stream::StreamPump;
-use crate::protocol::{AgentLaunchSpec, DaemonCall, DaemonReply, FollowStart, ReplicaStatus, RequestOutcome};
-use crate::selection::LogSelection;
+use crate::protocol::{AgentLaunchSpec, DaemonCall, DaemonReply, NO_BATCH_MESSAGE, ReplicaStatus, RequestOutcome};
 use crate::transfer;
 use crate::wire::REPLY_TIMEOUT;
 use crate::{diagnostics, wire};
@@ -46,6 +45,14 @@ fn is_authorized(daemon: &Daemon, caller: Caller, call: &DaemonCall) -> bool {
     match (caller, call) {
         (_, DaemonCall::Ping) => true,
         (Caller::Client, DaemonCall::Agent(_) | DaemonCall::Raft) => false,
+        (
+            Caller::Client,
+            DaemonCall::Listen { .. }
+            | DaemonCall::Configure(_)
+            | DaemonCall::Upload
+            | DaemonCall::Stage
+            | DaemonCall::RemoveAll,
+        ) => daemon.old_batch.is_none(),
         (Caller::Client, _) => true,
         (
             Caller::Peer(id),
@@ -91,16 +98,7 @@ async fn handle_calls(daemon: &Arc<Daemon>, caller: Caller, mut stream: BoxedStr
                 let outcome = route_request(daemon, caller, request_json, connection).await;
                 reply(connection, outcome).await?;
             }
-            DaemonCall::Follow { from } => {
-                let start = FollowStart { position: from, ..FollowStart::default() };
-                return follow::stream(daemon, start, LogSelection::EVERYTHING, BacklogReports::Omitted, stream).await;
-            }
-            DaemonCall::ResumeFollow(start) => {
-                return follow::stream(daemon, start, LogSelection::EVERYTHING, BacklogReports::Sent, stream).await;
-            }
-            DaemonCall::FollowSelection(start, selection) => {
-                return follow::stream(daemon, start, selection, BacklogReports::Sent, stream).await;
-            }
+            DaemonCall::Follow(start, selection) => return follow::stream(daemon, start, selection, stream).await,
             DaemonCall::ReadResults { record_count, query } => {
                 result_queries::answer(daemon, record_count, query, connection).await?;
             }
@@ -110,7 +108,15 @@ async fn handle_calls(daemon: &Arc<Daemon>, caller: Caller, mut stream: BoxedStr
             }
             DaemonCall::InitialState => send_initial_state(daemon, connection).await?,
             DaemonCall::Diagnostics => reply(connection, Ok(diagnostics::read_log(daemon.directory.path()))).await?,
+            DaemonCall::StopOldDaemon => reply(connection, on_old_batch(daemon, OldBatch::stop_daemon).await).await?,
+            DaemonCall::ConcludeOldLog { is_cancelled } => {
+                reply(connection, on_old_batch(daemon, move |old_batch| old_batch.conclude(is_cancelled)).await)
+                    .await?;
+            }
             DaemonCall::Remove => {
+                if daemon.old_batch.is_some() {
+                    on_old_batch(daemon, OldBatch::stop_for_removal).await?;
+                }
                 daemon.remove();
                 reply(connection, Ok(())).await?;
             }
@@ -173,7 +179,19 @@ fn forwarding_target(daemon: &Daemon, caller: Caller) -> io::Result<Option<NodeI
     Ok(leader.filter(|leader| *leader != local_id && caller == Caller::Client))
 }
 
+/// Runs work that blocks on the files or the processes of an old batch.
+async fn on_old_batch<T: Send + 'static>(
+    daemon: &Daemon,
+    work: impl FnOnce(&OldBatch) -> io::Result<T> + Send + 'static,
+) -> io::Result<T> {
+    let old_batch = daemon.old_batch.clone().ok_or_else(|| io::Error::other(NO_BATCH_MESSAGE))?;
+    daemon.run_blocking(move || work(&old_batch)).await
+}
+
 pub(super) async fn replica_status(daemon: &Daemon, caller: Caller) -> io::Result<ReplicaStatus> {
+    if daemon.old_batch.is_some() {
+        return on_old_batch(daemon, OldBatch::replica_status).await;
+    }
     let progress_json = match forwarding_target(daemon, caller)? {
         Some(leader) => {
             let status =
@@ -196,6 +214,7 @@ pub(super) async fn replica_status(daemon: &Daemon, caller: Caller) -> io::Resul
         error: raft_status.withdrawal_reason,
         unreachable_replicas: host_names(&raft_status.unreachable_peers),
         progress_json,
+        old: None,
     })
 }
 
@@ -246,7 +265,7 @@ async fn unless_withdrawn<T>(stream: &mut BoxedStream, handler: impl Future<Outp
 
 async fn send_initial_state(daemon: &Daemon, stream: &mut BoxedStream) -> io::Result<()> {
     let read_uploaded_file = |name: &str| fs::read(daemon.directory.base_dir().join(name));
-    let read_result = daemon.raft().and_then(|_| {
+    let read_result = daemon.committed_log().and_then(|_| {
         Ok([read_uploaded_file(specification::SPECIFICATION_FILE)?, read_uploaded_file(journal::JOURNAL_FILE)?])
     });
     let files = match read_result {

@@ -106,8 +106,6 @@ pub(crate) struct AgentConnection {
     pub throttle: ReadThrottle,
     /// Becomes true when Titan is exiting.
     pub stop_rx: watch::Receiver<bool>,
-    /// Whether the agent understands [`ToAgent::Exit`].
-    pub can_store_results: bool,
 }
 
 impl Drop for AgentConnection {
@@ -270,7 +268,7 @@ impl AgentConnection {
                 }
             }
         }
-        let has_outstanding_outcomes = self.can_store_results && self.worker_session.has_attempts();
+        let has_outstanding_outcomes = self.worker_session.has_attempts();
         if has_outstanding_outcomes {
             self.send(ToAgent::Exit);
         } else {

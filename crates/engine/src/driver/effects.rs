@@ -237,8 +237,6 @@ impl BatchDriver<'_> {
                     handle.outbox.push(WorkerCommand::Send(ToAgent::SetResources(handle.resources.clone())));
                 }
             }
-            // An adopted agent of another build may not know this message. Its queued tasks then share reserved cores.
-            ToAgent::LimitSlots(_) if self.workers.get(&worker).is_some_and(|handle| !handle.is_own_build) => {}
             ToAgent::SetSlots { slots } => {
                 if let Some(handle) = self.workers.get_mut(&worker) {
                     handle.slots = slots;
@@ -279,7 +277,7 @@ impl BatchDriver<'_> {
         // If the job is a service that was updated while this start was waiting, the attempt runs the old definition.
         let superseded_job_tasks = self.services.superseded_starts.remove(&attempt);
         let Some(handle) = self.workers.get(&worker) else { return };
-        let (is_local, is_own_build) = (handle.is_local, handle.is_own_build);
+        let is_local = handle.is_local;
         let has_single_slot = handle.slots == 1;
         self.core.sinks.on_attempt_started(attempt, task);
         if self.try_reuse_as_planned(task) {
@@ -294,9 +292,7 @@ impl BatchDriver<'_> {
                 let request = StagingRequest {
                     worker,
                     is_local,
-                    is_own_build,
-                    // An agent that was taken over from an older release does not know the option.
-                    is_unbuffered: is_own_build && self.staging.is_line_buffered,
+                    is_unbuffered: self.staging.is_line_buffered,
                     worker_line: job_tasks.worker_line(task.index),
                     has_single_slot,
                     attempt,

@@ -100,7 +100,6 @@ impl BatchDriver<'_> {
                         commands,
                         outbox: Vec::new(),
                         is_local,
-                        is_own_build: info.build == titan_agent::build_id(),
                         slots: capacity.slots,
                         resources: HostResources {
                             memory_bytes: capacity.memory_bytes,

@@ -8,13 +8,13 @@ use titan_launch::deadline::LaunchDeadline;
 use titan_launch::error::install_hint;
 use titan_launch::{AgentLink, LaunchError, LaunchErrorKind};
 use titan_manager::WorkerCapacity;
+use titan_proto::PROTOCOL_VERSION;
 use titan_proto::command::GPU_RESOURCE;
 use titan_proto::frame::FrameDecoder;
 use titan_proto::handshake::{GOODBYE, HandshakeError, HandshakeMessage, Hello, HostEnvironment, PeerRole};
 use titan_proto::hash::sha256_hex;
 use titan_proto::id::{Epoch, SessionId};
 use titan_proto::message::{SessionConfig, ToAgent};
-use titan_proto::{ADOPTABLE_VERSIONS, PROTOCOL_VERSION};
 use titan_store::retained_files::retention_key;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::{Instant, timeout};
@@ -50,30 +50,14 @@ pub fn rendezvous_name(batch_secret: u64, host_name: &str) -> String {
     sha256_hex(&[&batch_secret.to_le_bytes(), host_name.as_bytes()].concat())[..2 * RENDEZVOUS_HASH_BYTES].to_owned()
 }
 
-/// The agent builds that a manager accepts.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum AcceptedBuilds {
-    /// Only the manager's own build, because the kernels of another build might not produce bit-identical results.
-    Identical,
-    /// The manager's own build, or any build of an adoptable protocol version if the agent is already running
-    /// the batch. Upgrading Titan then does not interrupt running commands.
-    IdenticalOrRunning,
-}
-
 /// Reads an agent's hello message. Fails if none arrives or if the agent is incompatible. An incompatible agent is shut
 /// down.
-pub async fn read_hello(
-    link: &mut AgentLink,
-    accepted_builds: AcceptedBuilds,
-) -> Result<(Hello, FrameDecoder), LaunchError> {
+pub async fn read_hello(link: &mut AgentLink) -> Result<(Hello, FrameDecoder), LaunchError> {
     let mut received = Vec::new();
     loop {
         let decoded = HandshakeMessage::decode(&received).map_err(|error| LaunchError::handshake_failed(&error))?;
         if let Some((HandshakeMessage::Hello(hello), hello_len)) = decoded {
-            let accepts_other_build = accepted_builds == AcceptedBuilds::IdenticalOrRunning && hello.session.is_some();
-            let expected_build = if accepts_other_build { hello.build.clone() } else { titan_agent::build_id() };
-            let is_adoptable_release = accepts_other_build && ADOPTABLE_VERSIONS.contains(&hello.version);
-            if !is_adoptable_release && let Err(error) = hello.check_compatibility(&expected_build) {
+            if let Err(error) = hello.check_compatibility(&titan_agent::build_id()) {
                 // Agents of other protocol versions also understand the goodbye message.
                 let _ = link.writer.write_all(GOODBYE).await;
                 // Closing the connection immediately could lose the goodbye.
@@ -173,7 +157,7 @@ impl HostSupervisor {
                 .launcher
                 .launch(&context.launch_context, &rendezvous_name(context.batch_secret, &self.host.name))
                 .await?;
-            let (hello, decoder) = read_hello(&mut link, context.accepted_builds).await?;
+            let (hello, decoder) = read_hello(&mut link).await?;
             Ok(LaunchedAgent { link, hello, decoder, connect_time: started_at.elapsed() })
         };
         deadline.run(launch).await.unwrap_or_else(|_| Err(LaunchError::timed_out(context.start_timeout)))
@@ -203,22 +187,15 @@ impl HostSupervisor {
         titan_proto::codec::encode(&ToAgent::Configure(config)).expect("the length of the host name was validated")
     }
 
-    /// Builds the reply to an accepted agent's hello. The reply echoes the agent's build and protocol version, because
-    /// the agent rejects any other.
+    /// Builds the reply to an accepted agent's hello.
     ///
     /// `last_received` is the sequence number of the last frame from the agent, or 0 in a new session.
     /// `adopts_attempts` asks the agent to keep the attempts that an earlier manager started.
-    pub(super) fn build_reply_hello(
-        &self,
-        agent_hello: &Hello,
-        session: SessionId,
-        last_received: u64,
-        adopts_attempts: bool,
-    ) -> Hello {
+    pub(super) fn build_reply_hello(&self, session: SessionId, last_received: u64, adopts_attempts: bool) -> Hello {
         Hello {
-            version: agent_hello.version.min(PROTOCOL_VERSION),
+            version: PROTOCOL_VERSION,
             role: PeerRole::Manager,
-            build: agent_hello.build.clone(),
+            build: titan_agent::build_id(),
             target: titan_platform::machine::target(),
             cores: titan_platform::machine::cores(),
             memory_bytes: titan_platform::machine::memory_bytes(),

@@ -161,8 +161,6 @@ struct WorkerHandle {
     outbox: Vec<WorkerCommand>,
     /// Whether the worker runs on this machine, and so reads input files in place.
     is_local: bool,
-    /// Whether the agent is from the same build as this manager.
-    is_own_build: bool,
     slots: u32,
     resources: HostResources,
     /// Number of requests to stop persistent workers that the agent has not answered.
@@ -174,7 +172,7 @@ struct WorkerHandle {
 impl WorkerHandle {
     /// Returns true if the agent copies outputs to its cache on request.
     fn can_cache_outputs(&self) -> bool {
-        self.is_own_build && !self.is_local
+        !self.is_local
     }
 }
 

@@ -17,11 +17,11 @@ use titan_launch::{AgentLink, AllocationTerms, Allocator, LaunchError, LaunchErr
 use titan_manager::journal::HostTraffic;
 use titan_manager::worker_session::WorkerSession;
 use titan_manager::{Allocation, WorkerCapacity, WorkerId};
+use titan_proto::codec;
 use titan_proto::handshake::Hello;
 use titan_proto::id::SessionId;
 use titan_proto::message::{HeldAttempt, MAX_HELD_ATTEMPTS, ToAgent};
 use titan_proto::session::Session;
-use titan_proto::{COMPRESSION_VERSION, STORED_RESULTS_VERSION, codec};
 use tokio::io::AsyncWriteExt;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout};
@@ -68,7 +68,7 @@ impl HostSupervisor {
         let (commands, command_rx) = mpsc::unbounded_channel();
         let mut session = Session::new(context.clock.now(), context.heartbeat_interval);
         session.send(self.encode_config(&capacity));
-        let can_save_traffic = hello.version >= COMPRESSION_VERSION && !self.launcher.is_local();
+        let can_save_traffic = !self.launcher.is_local();
         if can_save_traffic && !link.stats.is_compressed {
             session.enable_compression();
             session.send(codec::encode(&ToAgent::EnableCompression).expect("the message has no fields"));
@@ -76,7 +76,7 @@ impl HostSupervisor {
         // An agent that already has a session may be running attempts that an earlier manager started.
         let adopts_attempts = hello.session.is_some() || hello.has_stored_results;
         if let Err(error) =
-            link.writer.write_all(&self.build_reply_hello(&hello, session_id, 0, adopts_attempts).encode()).await
+            link.writer.write_all(&self.build_reply_hello(session_id, 0, adopts_attempts).encode()).await
         {
             return SessionOutcome::LostBeforeJoin(LaunchError::shell_exited(&error.to_string(), ""), session_id);
         }
@@ -111,7 +111,6 @@ impl HostSupervisor {
             throttle: context.throttle.clone(),
             ack_gate: context.ack_gate.clone(),
             stop_rx: context.stop_rx.clone(),
-            can_store_results: hello.version >= STORED_RESULTS_VERSION,
         };
         let held_attempts = if adopts_attempts {
             self.read_held_attempts(&mut connection, &mut link, session_id).await
@@ -292,12 +291,8 @@ impl HostSupervisor {
                 Ok(mut agent) if agent.hello.session == Some(session_id) && agent.hello.epoch == self.context.epoch => {
                     // The hello also acknowledges output, so it must wait for the gate.
                     connection.ack_gate.wait_until_open(connection.result_writer.journal_position()).await;
-                    let hello = self.build_reply_hello(
-                        &agent.hello,
-                        session_id,
-                        connection.worker_session.session.last_received(),
-                        false,
-                    );
+                    let hello =
+                        self.build_reply_hello(session_id, connection.worker_session.session.last_received(), false);
                     let has_sent_hello = agent.link.writer.write_all(&hello.encode()).await.is_ok();
                     let now = self.context.clock.now();
                     match connection.worker_session.session.resume(now, agent.hello.last_received) {

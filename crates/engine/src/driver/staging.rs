@@ -90,8 +90,6 @@ pub(crate) struct StagingRequest {
     pub worker: WorkerId,
     /// Whether the worker runs on this machine, and so reads input files in place.
     pub is_local: bool,
-    /// Whether the worker's agent is from the manager's build. An agent that was taken over may be older.
-    pub is_own_build: bool,
     /// Whether the worker has a single slot, so that its tasks must start in order.
     pub has_single_slot: bool,
     pub attempt: AttemptId,

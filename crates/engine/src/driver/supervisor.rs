@@ -29,7 +29,7 @@ use super::ack_gate::AckGate;
 use super::allocations::HostDemand;
 use super::backoff::{RelaunchBackoff, RelaunchPolicy};
 use super::clock::DriverClock;
-use super::handshake::{AcceptedBuilds, CLOSE_TIMEOUT, LaunchedAgent, new_session_id, shut_down_agent};
+use super::handshake::{CLOSE_TIMEOUT, LaunchedAgent, new_session_id, shut_down_agent};
 use super::messages::HostEvent;
 use super::notification::Notification;
 use super::session::{INITIAL_RECONNECT_DELAY, SessionOutcome};
@@ -71,7 +71,6 @@ pub(crate) struct SupervisorContext {
     pub reports_load: bool,
     /// Whether agents report their GPUs.
     pub reports_gpus: bool,
-    pub accepted_builds: AcceptedBuilds,
     pub next_worker_id: Arc<AtomicU32>,
     /// Resource names for the fixed ports of services. Each host provides one unit of each.
     pub port_resources: Vec<String>,
@@ -252,7 +251,7 @@ impl HostSupervisor {
                 return Ok(agent);
             }
             // An agent exits when a manager names a different session without adopting the agent's attempts.
-            let hello = self.build_reply_hello(&agent.hello, new_session_id(), 0, false);
+            let hello = self.build_reply_hello(new_session_id(), 0, false);
             let _ = agent.link.writer.write_all(&hello.encode()).await;
             let _ = deadline.run(agent.link.guard.wait_until_closed()).await;
         }

@@ -16,7 +16,7 @@ use titan_proto::id::{Epoch, JobId};
 use titan_proto::message::JobPayload;
 use titan_spec::batch::Job;
 use titan_spec::batch::service::fixed_port_resources;
-use titan_spec::batch::{Batch, JobValues, RunSpec};
+use titan_spec::batch::{Batch, JobValues};
 use titan_store::checkpoints::Checkpoints;
 use titan_store::journal::RecoveryScope;
 use tokio::sync::{mpsc, watch};
@@ -28,7 +28,6 @@ use crate::driver::additions::HostAdditions;
 use crate::driver::allocations::AllocationPools;
 use crate::driver::clock::DriverClock;
 use crate::driver::connection::fits_in_message;
-use crate::driver::handshake::AcceptedBuilds;
 use crate::driver::messages::HostEvent;
 use crate::driver::supervisor::{HostSupervisor, SupervisorContext};
 use crate::driver::throttle::ReadThrottle;
@@ -125,8 +124,6 @@ impl<'a> PreparedBatch<'a> {
         let journal = self.directory.journal().clone();
         let cluster = &self.batch.cluster;
         let new_launch_context = self.launch_context_factory();
-        let has_kernels =
-            self.batch.jobs.iter().any(|job| matches!(job.run, RunSpec::Kernel(_) | RunSpec::KernelPerTask { .. }));
         let shared_context = Arc::new(SupervisorContext {
             launch_context: new_launch_context(cluster, "")?,
             throttle: ReadThrottle::new(live_backlog, self.scheduler.heartbeat, self.scheduler.lease),
@@ -151,7 +148,6 @@ impl<'a> PreparedBatch<'a> {
             max_cache_bytes: titan_blobs::store::DEFAULT_MAX_BYTES,
             reports_load: config.max_load.is_some() || config.min_free_memory_bytes.is_some(),
             reports_gpus: self.batch.jobs.iter().any(|job| job.request.gpu_thousandths > 0),
-            accepted_builds: if has_kernels { AcceptedBuilds::Identical } else { AcceptedBuilds::IdenticalOrRunning },
             next_worker_id: Arc::new(AtomicU32::new(0)),
             port_resources: self
                 .batch

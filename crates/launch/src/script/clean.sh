@@ -30,14 +30,6 @@ is_marked_in_use() {
     )
 }
 
-# has_old_daemon_batch
-# Succeeds if a host daemon of Titan 0.2.0 has a batch. That version's daemon can only be restarted from its cached
-# executable.
-has_old_daemon_batch() {
-    [ -n "$(ls "${XDG_STATE_HOME:-$HOME/.local/state}/titan/deputies" 2>/dev/null)" ] ||
-        [ -n "$(ls "/var/tmp/titan-deputies-$_titan_uid" 2>/dev/null)" ]
-}
-
 # size_kib PATH...
 # Prints the total size of those paths that exist.
 size_kib() {
@@ -78,7 +70,7 @@ clean_kept_files() {
 # Removes only the files that Titan creates, because the user may have put others in DIR.
 clean_cache() {
     # Running tasks may need the cached files.
-    if "$_titan_delete" && { runs_agent "$1" || is_marked_in_use "$1" || has_old_daemon_batch; }; then
+    if "$_titan_delete" && { runs_agent "$1" || is_marked_in_use "$1"; }; then
         say fact busy yes
         return
     fi

@@ -7,13 +7,12 @@ use titan_proto::files::BlobId;
 use titan_proto::id::{AttemptId, Epoch, JobId, TaskId};
 use titan_proto::message::RetainedFiles;
 
-use super::outputs::{CommittedContent, CommittedFile, OutputCaveat, OutputNote, OutputNoteKind};
+use super::outputs::{CommittedFile, OutputNote};
 use super::rows::RowChunk;
 use super::signature::{NamedFilesCheck, ResultOrigin, StoredSignature, TaskFingerprint, TaskIdentity};
 use crate::control::RequestId;
-use crate::effect::{BatchCompletion, FinishReason, ManagerRecord, WasteReason};
+use crate::effect::{BatchCompletion, ManagerRecord, WasteReason};
 use crate::event::HostId;
-use crate::saved_state::SavedState;
 
 /// Maximum number of files in one entry. A task with more output files uses several entries.
 pub const MAX_ENTRY_FILES: usize = 500;
@@ -225,73 +224,6 @@ impl HostTraffic {
 }
 
 impl JournalEntry {
-    /// Returns true if Titan releases that use this version of the batch format can read the entry. `format` must be at
-    /// least 3.
-    pub fn is_supported_by_format(&self, format: u8) -> bool {
-        let requires_format_4 = match self {
-            Self::Manager { record, .. } => matches!(record, ManagerRecord::Saved(_)),
-            Self::Timeline { event, .. } => {
-                matches!(event, TimelineEvent::StrayProcesses { .. } | TimelineEvent::FeedFailed { .. })
-            }
-            Self::FilesCommitted { files, .. } => files.iter().any(|file| {
-                matches!(
-                    file.content,
-                    CommittedContent::Symlink(_)
-                        | CommittedContent::UnchangedSymlink(_)
-                        | CommittedContent::UnchangedDirectory
-                        | CommittedContent::Deleted
-                )
-            }),
-            entry => matches!(entry, Self::Output(_)),
-        };
-        let requires_format_5 = matches!(
-            self,
-            Self::EntriesLost
-                | Self::RowsRead(_)
-                | Self::TaskFingerprinted { .. }
-                | Self::Output(OutputNote {
-                    kind: OutputNoteKind::Caveat(OutputCaveat::OldInput | OutputCaveat::PossiblyOldInput),
-                    ..
-                })
-                | Self::ManagerExited {
-                    completion: BatchCompletion { reason: FinishReason::DoneWithInheritedFailures, .. },
-                    ..
-                }
-                | Self::Manager {
-                    record: ManagerRecord::Saved(
-                        SavedState::Lease { .. }
-                            | SavedState::AttemptUncounted { .. }
-                            | SavedState::FailureInherited { .. }
-                    ),
-                    ..
-                }
-                | Self::Timeline {
-                    event: TimelineEvent::RunsAgain { .. } | TimelineEvent::CheckpointRestored { .. },
-                    ..
-                }
-        );
-        let has_omitted_file = match self {
-            Self::FilesCommitted { files, .. } => files.iter().any(|file| file.content == CommittedContent::Omitted),
-            _ => false,
-        };
-        let requires_format_6 = matches!(
-            self,
-            Self::Manager { record: ManagerRecord::MemoryRaised { .. }, .. }
-                | Self::TaskSigned { .. }
-                | Self::TaskReused { .. }
-                | Self::NamedFilesChecked { .. }
-                | Self::OutputsWithdrawn { .. }
-                | Self::Output(OutputNote {
-                    kind: OutputNoteKind::Absent | OutputNoteKind::Caveat(OutputCaveat::ContestedInput),
-                    ..
-                })
-                | Self::Timeline { event: TimelineEvent::RowsWarning { .. }, .. }
-        ) || has_omitted_file;
-        (format >= 4 || !requires_format_4)
-            && (format >= 5 || !requires_format_5)
-            && (format >= 6 || !requires_format_6)
-    }
-
     /// Splits an entry that is too long for one frame into two equivalent entries. Returns `None` if it cannot be
     /// split.
     pub fn split_in_half(&self) -> Option<[Self; 2]> {

@@ -52,8 +52,7 @@ impl Manager {
             ToManager::LeaseSet => self.on_lease_set(worker),
             ToManager::Draining => self.on_agent_draining(worker),
             // The manager's caller handles file transfers, user-facing messages and the end of a session.
-            ToManager::RequestBlobChunk { .. }
-            | ToManager::RequestBlob(_)
+            ToManager::RequestBlob(_)
             | ToManager::Transfers(_)
             | ToManager::Drained
             | ToManager::WorkersStopped

@@ -274,21 +274,22 @@ pub fn become_subreaper() {
     let _ = set_child_subreaper(Some(getpid()));
 }
 
-/// Returns true if another process of this user has `args` as consecutive arguments.
-pub fn has_process_with_args(args: &[&str]) -> bool {
+/// Returns the other processes of this user that have `args` as consecutive arguments.
+pub fn processes_with_args(args: &[&str]) -> Vec<Pid> {
     use std::os::unix::fs::MetadataExt;
 
     let wanted = format!("\0{}\0", args.join("\0"));
     let uid = rustix::process::geteuid().as_raw();
-    let is_other_process = |entry: &std::fs::DirEntry| {
-        let pid: Option<u32> = entry.file_name().to_str().and_then(|name| name.parse().ok());
-        let has_other_pid = pid.is_some_and(|pid| pid != std::process::id());
-        has_other_pid && entry.metadata().is_ok_and(|metadata| metadata.uid() == uid)
-    };
     // A process that exits during the scan cannot be read, and does not count.
-    let processes = std::fs::read_dir("/proc").into_iter().flatten().flatten().filter(is_other_process);
-    let mut command_lines = processes.filter_map(|entry| std::fs::read(entry.path().join("cmdline")).ok());
-    command_lines.any(|command_line| String::from_utf8_lossy(&command_line).contains(&wanted))
+    let pid_if_wanted = |entry: std::fs::DirEntry| {
+        let pid = Pid::from_raw(entry.file_name().to_str()?.parse().ok()?)?;
+        if pid == getpid() || entry.metadata().ok()?.uid() != uid {
+            return None;
+        }
+        let command_line = std::fs::read(entry.path().join("cmdline")).ok()?;
+        String::from_utf8_lossy(&command_line).contains(&wanted).then_some(pid)
+    };
+    std::fs::read_dir("/proc").into_iter().flatten().flatten().filter_map(pid_if_wanted).collect()
 }
 
 /// Reaps adopted processes that have exited.

@@ -152,12 +152,13 @@ pub fn peak_resident_bytes(pid: Pid) -> io::Result<Option<u64>> {
 /// Does nothing, because POSIX has no subreapers. Orphans are re-parented to init.
 pub fn become_subreaper() {}
 
-/// Returns true if another process of this user has `args` as consecutive arguments.
-pub fn has_process_with_args(args: &[&str]) -> bool {
+/// Returns the other processes of this user that have `args` as consecutive arguments.
+pub fn processes_with_args(args: &[&str]) -> Vec<Pid> {
     let wanted = format!(" {}", args.join(" "));
-    let own_prefix = format!("{} ", std::process::id());
     let command_lines = ps::command_lines().unwrap_or_default();
-    command_lines.lines().any(|line| line.contains(&wanted) && !line.trim_start().starts_with(&own_prefix))
+    let lines = command_lines.lines().filter(|line| line.contains(&wanted));
+    let pids = lines.filter_map(|line| Pid::from_raw(line.split_whitespace().next()?.parse().ok()?));
+    pids.filter(|pid| *pid != rustix::process::getpid()).collect()
 }
 
 /// Does nothing, because init reaps orphans.

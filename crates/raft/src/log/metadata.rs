@@ -32,6 +32,11 @@ impl EntryLocation {
         }
     }
 
+    /// Returns the number of bytes that are read for the entry, without a body in the data file.
+    pub(super) fn read_bytes(&self) -> u32 {
+        self.frame_bytes + self.external_header_bytes
+    }
+
     pub(super) fn end_offset(&self) -> u64 {
         self.offset + u64::from(self.frame_bytes)
     }
@@ -55,9 +60,14 @@ pub(super) struct LogMetadata {
 impl LogMetadata {
     pub(super) fn scan(file: &dyn WalStorage, owner: &LogOwner) -> io::Result<Self> {
         let mut metadata = Self::default();
+        metadata.scan_appended(file, owner).map(|()| metadata)
+    }
+
+    /// Applies the frames that follow those that were scanned before.
+    pub(super) fn scan_appended(&mut self, file: &dyn WalStorage, owner: &LogOwner) -> io::Result<()> {
         let read_at = |offset, buffer: &mut [u8]| file.read_at(offset, buffer);
-        titan_wal::scan(&FORMAT, file.size()?, read_at, |frame| metadata.replay(frame, owner))?;
-        Ok(metadata)
+        titan_wal::scan_from(&FORMAT, self.log_bytes, file.size()?, read_at, |frame| self.replay(frame, owner))
+            .map(drop)
     }
 
     /// Applies a frame to the metadata. Fails if the frame violates an invariant that raft-rs relies on.

@@ -2,6 +2,7 @@
 
 pub(crate) mod format;
 mod metadata;
+mod reader;
 mod store;
 
 use std::io;
@@ -13,6 +14,7 @@ use titan_wal::WalStorage;
 use crate::{RaftConfig, ReplicaEnvironment};
 use format::{DATA_FILE, FORMAT, LOG_FILE, LogChange, LogOwner, RecordPart, corruption_error, with_file_name};
 use metadata::{EntryLocation, LogMetadata};
+pub use reader::{LogExtent, LogReader};
 pub(crate) use store::LogStore;
 
 /// Maximum length of a record's header and body together.
@@ -45,20 +47,37 @@ impl LogRecord {
 pub struct StoredRecord {
     /// The record's header. It is empty for the entry that starts a term.
     pub header: Bytes,
-    body: RecordPart,
-    /// The file that holds large headers and bodies.
-    data_file: Arc<dyn WalStorage>,
+    body: StoredBody,
+}
+
+#[derive(Debug, Clone)]
+enum StoredBody {
+    Loaded(Bytes),
+    /// The body, and the data file that holds it if it is large.
+    Stored(RecordPart, Arc<dyn WalStorage>),
+}
+
+impl From<LogRecord> for StoredRecord {
+    fn from(LogRecord { header, body }: LogRecord) -> Self {
+        Self { header, body: StoredBody::Loaded(body) }
+    }
 }
 
 impl StoredRecord {
     /// Returns the length of the body without reading it.
     pub fn body_len(&self) -> usize {
-        self.body.len()
+        match &self.body {
+            StoredBody::Loaded(bytes) => bytes.len(),
+            StoredBody::Stored(part, _) => part.len(),
+        }
     }
 
     /// Returns the body. A large one is read from the disk and verified.
     pub fn body(&self) -> io::Result<Bytes> {
-        self.body.load(&*self.data_file)
+        match &self.body {
+            StoredBody::Loaded(bytes) => Ok(bytes.clone()),
+            StoredBody::Stored(part, data_file) => part.load(&**data_file),
+        }
     }
 }
 
@@ -114,8 +133,8 @@ impl ReplicaLog {
     /// `max_bytes`, because they are read on demand.
     pub(crate) fn read_committed(&self, start_position: u64, max_bytes: usize) -> io::Result<Vec<StoredRecord>> {
         let metadata = self.lock_metadata();
-        let read_bytes = |entry: &EntryLocation| entry.frame_bytes + entry.external_header_bytes;
-        let locations = metadata.select(start_position, metadata.committed_count, max_bytes as u64, read_bytes);
+        let locations =
+            metadata.select(start_position, metadata.committed_count, max_bytes as u64, EntryLocation::read_bytes);
         drop(metadata);
         self.read(&locations)
     }
@@ -136,7 +155,8 @@ impl ReplicaLog {
                 else {
                     return Err(with_file_name(LOG_FILE, &corruption_error(offset)));
                 };
-                records.push(StoredRecord { header: header.load(&**data)?, body, data_file: data.clone() });
+                records
+                    .push(StoredRecord { header: header.load(&**data)?, body: StoredBody::Stored(body, data.clone()) });
             }
         }
         Ok(records)

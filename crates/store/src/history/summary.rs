@@ -67,6 +67,11 @@ impl BatchHistory {
         Some(EndMarker::new(exit, state))
     }
 
+    /// Returns true if the batch is unfinished, and the user has paused it.
+    pub fn is_paused(&self) -> bool {
+        self.is_paused && self.outcome().is_none()
+    }
+
     /// Returns the progress of a batch whose manager cannot be asked.
     pub fn progress(&self) -> BatchProgress {
         let job_counts = self.job_counts();
@@ -81,8 +86,8 @@ impl BatchHistory {
                 worker.running.push(TaskProgress::new(&self.naming, attempt.task, id, elapsed));
             }
         }
-        let is_paused = self.is_paused && self.outcome().is_none();
-        let pause_notice = is_paused.then(|| "the batch is paused, and stays paused when it is resumed".to_owned());
+        let pause_notice =
+            self.is_paused().then(|| "the batch is paused, and stays paused when it is resumed".to_owned());
         let feed_notice = self.feed_error.as_ref().map(|reason| format!("cannot create more tasks: {reason}"));
         BatchProgress {
             total,

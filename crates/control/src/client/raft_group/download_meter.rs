@@ -7,7 +7,6 @@ use titan_manager::journal::HostTraffic;
 use titan_platform::sync::lock;
 use titan_proto::message::TransferSample;
 
-use crate::connection::Pacing;
 use crate::protocol::FollowMessage;
 
 /// Progress is reported after this many bytes of records, and with each status message.
@@ -17,14 +16,13 @@ const MIN_BACKLOG_BYTES: u64 = 512 << 10;
 
 pub(super) struct DownloadMeter {
     /// The unreported bytes on the link, if the connection counts them.
-    link_traffic: Option<Arc<Mutex<HostTraffic>>>,
+    link_traffic: Arc<Mutex<HostTraffic>>,
     results: TransferSample,
     unreported_record_bytes: u64,
 }
 
 impl DownloadMeter {
-    pub(super) fn new(pacing: Option<&Pacing>) -> Self {
-        let link_traffic = pacing.map(|pacing| Arc::clone(&pacing.traffic));
+    pub(super) fn new(link_traffic: Arc<Mutex<HostTraffic>>) -> Self {
         Self { link_traffic, results: TransferSample::default(), unreported_record_bytes: 0 }
     }
 
@@ -54,11 +52,8 @@ impl DownloadMeter {
     }
 
     fn take_notification(&mut self) -> Notification {
-        let received_bytes = std::mem::take(&mut self.unreported_record_bytes);
-        let traffic = match &self.link_traffic {
-            Some(link_traffic) => std::mem::take(&mut *lock(link_traffic)),
-            None => HostTraffic { sent_bytes: 0, received_bytes },
-        };
+        self.unreported_record_bytes = 0;
+        let traffic = std::mem::take(&mut *lock(&self.link_traffic));
         let results = self.results;
         self.results.transferred_bytes = 0;
         Notification::DownloadProgress { results, traffic }

@@ -21,34 +21,25 @@ use crate::wire;
 const LOG_STREAM_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl RaftGroup {
-    /// Streams the log from one replica to `events`. Returns `Ok` if the caller should poll again and switch replicas.
-    pub(super) async fn stream_log(
+    /// Restarts any daemons that are down, and streams the log from one replica to `events`. Returns `Ok` if the caller
+    /// should call again, to switch replicas.
+    pub(in crate::client) async fn follow(
         &self,
         start: FollowStart,
         selection: LogSelection,
-        events: &mpsc::Sender<FollowEvent>,
+        events: mpsc::Sender<FollowEvent>,
     ) -> Result<(), ReplicaGroupError> {
+        self.restart_daemons();
         let (mut connection, initial_status, host_errors) = self.poll_replicas().await?;
-        self.connector.pace(&mut connection).await?;
-        let host = &initial_status.host;
-        let is_selective = selection != LogSelection::EVERYTHING && !self.older_daemons.contains(host);
-        let call = match connection.pacing {
-            Some(_) if is_selective => DaemonCall::FollowSelection(start, selection),
-            Some(_) => DaemonCall::ResumeFollow(start),
-            None => DaemonCall::Follow { from: start.position },
-        };
-        let mut meter = DownloadMeter::new(connection.pacing.as_ref());
+        let mut meter = DownloadMeter::new(self.connector.pace(&mut connection).await?);
         let link = &mut connection.link;
-        wire::send(&mut *link.writer, &call).await?;
+        wire::send(&mut *link.writer, &DaemonCall::Follow(start, selection)).await?;
+        let mut record_seen_at = Instant::now();
         let mut leader_seen_at = Instant::now();
         let mut has_received_message = false;
+        let no_errors = BTreeMap::new();
         loop {
-            let mut received = wire::receive(&mut *link.reader, LOG_STREAM_TIMEOUT).await;
-            if !has_received_message && matches!(call, DaemonCall::FollowSelection(..)) {
-                let Some(reply) = self.older_daemons.record_reply(host, received) else { return Ok(()) };
-                received = reply;
-            }
-            let message = match received {
+            let message = match wire::receive(&mut *link.reader, LOG_STREAM_TIMEOUT).await {
                 Ok(message) => message,
                 // This replica has failed. The next poll determines whether the others are reachable.
                 Err(error) if has_received_message && error.kind() != io::ErrorKind::InvalidData => return Ok(()),
@@ -61,6 +52,7 @@ impl RaftGroup {
             let event = match message {
                 FollowMessage::Backlog(_) => continue,
                 FollowMessage::Record { header, body } => {
+                    record_seen_at = Instant::now();
                     FollowEvent::Record(RecordHeader::decode(&header).map_err(io::Error::other)?, body)
                 }
                 FollowMessage::Skipped(count) => FollowEvent::Skipped(count),
@@ -77,22 +69,30 @@ impl RaftGroup {
                 {
                     return Ok(());
                 }
-                FollowMessage::Status(status) => match leader_progress(&status, &BTreeMap::new()) {
-                    Some(progress) => {
-                        leader_seen_at = Instant::now();
-                        FollowEvent::Status(Box::new(progress))
-                    }
-                    None if leader_seen_at.elapsed() < ELECTION_GRACE_PERIOD / 2 => continue,
-                    None => {
-                        // This replica may be the only one that is partitioned, so return and poll all replicas again.
-                        let group = group_progress(&status, &host_errors);
-                        if initial_status.leader.is_none() && !group.has_quorum {
-                            let reason = explain_stall(&group, status.replicas.len());
-                            let _ = events.send(FollowEvent::NoQuorum { reason }).await;
+                // Nothing shows whether an old replica still gets the records of its group.
+                FollowMessage::Status(status)
+                    if status.old.is_some() && record_seen_at.elapsed() > LOG_STREAM_TIMEOUT =>
+                {
+                    return Ok(());
+                }
+                FollowMessage::Status(status) => {
+                    match leader_progress(&status, if status.old.is_some() { &host_errors } else { &no_errors }) {
+                        Some(progress) => {
+                            leader_seen_at = Instant::now();
+                            FollowEvent::Status(Box::new(progress))
                         }
-                        return Ok(());
+                        None if leader_seen_at.elapsed() < ELECTION_GRACE_PERIOD / 2 => continue,
+                        None => {
+                            // This replica may be the only one that is partitioned, so return and poll all replicas again.
+                            let group = group_progress(&status, &host_errors);
+                            if initial_status.leader.is_none() && !group.has_quorum {
+                                let reason = explain_stall(&group, status.replicas.len());
+                                let _ = events.send(FollowEvent::NoQuorum { reason }).await;
+                            }
+                            return Ok(());
+                        }
                     }
-                },
+                }
             };
             if events.send(event).await.is_err() {
                 return Ok(());

@@ -10,24 +10,18 @@ use crate::result_query::{ResultMessage, ResultQuery};
 use crate::wire::{self, REPLY_TIMEOUT};
 
 impl RaftGroup {
-    pub(super) async fn stream_results(
+    /// Passes the answer to `query`, which covers at least `record_count` records of the log, to `on_message`.
+    pub(in crate::client) async fn read_results(
         &self,
         record_count: u64,
         query: ResultQuery,
         on_message: ResultHandler<'_>,
     ) -> Result<QueryOutcome, ReplicaGroupError> {
-        let (mut connection, status, _) = self.poll_replicas().await?;
+        let (mut connection, ..) = self.poll_replicas().await?;
         self.connector.pace(&mut connection).await?;
-        if connection.pacing.is_none() || self.older_daemons.contains(&status.host) {
-            return Ok(QueryOutcome::Unsupported);
-        }
         let link = &mut connection.link;
         wire::send(&mut *link.writer, &DaemonCall::ReadResults { record_count, query }).await?;
-        let first_reply = wire::receive::<DaemonReply<ResultMessage>>(&mut *link.reader, REPLY_TIMEOUT).await;
-        let Some(first_reply) = self.older_daemons.record_reply(&status.host, first_reply) else {
-            return Ok(QueryOutcome::Interrupted);
-        };
-        let mut reply = first_reply?;
+        let mut reply = wire::receive::<DaemonReply<ResultMessage>>(&mut *link.reader, REPLY_TIMEOUT).await?;
         loop {
             match reply.map_err(CallError::decode)? {
                 ResultMessage::Done => return Ok(QueryOutcome::Answered),

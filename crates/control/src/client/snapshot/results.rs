@@ -10,23 +10,17 @@ use titan_proto::id::AttemptId;
 use titan_store::history::{AttemptRecord, OutputExtent};
 use titan_store::spool::retained_output;
 
-use super::{LogCopy, SnapshotUpdater, query_error};
+use super::{SnapshotUpdater, query_error};
 use crate::client::replicas::{QueryOutcome, ResultHandler};
 use crate::result_query::{OutputCursor, OutputQuery, ResultMessage, ResultQuery};
-use crate::selection::LogSelection;
 
 /// The subdirectory of a snapshot for the stdout and stderr that were asked for.
 const OUTPUTS_DIR: &str = "outputs";
-/// The subdirectory of a snapshot for a copy of the whole log.
-const WHOLE_COPY_DIR: &str = "whole";
 
 /// The results of a snapshot that its own copy of the log lacks.
 pub(super) struct LoadedResults {
     outputs_dir: PathBuf,
     outputs: BTreeMap<AttemptId, LoadedOutput>,
-    /// A second copy of the log with all results. It is needed if a daemon of Titan 0.5.0 or earlier becomes the leader
-    /// after another daemon has left out results.
-    whole_copy: Option<LogCopy>,
 }
 
 struct LoadedOutput {
@@ -38,7 +32,7 @@ struct LoadedOutput {
 
 impl LoadedResults {
     pub(super) fn new(snapshot_dir: &Path) -> Self {
-        Self { outputs_dir: snapshot_dir.join(OUTPUTS_DIR), outputs: BTreeMap::new(), whole_copy: None }
+        Self { outputs_dir: snapshot_dir.join(OUTPUTS_DIR), outputs: BTreeMap::new() }
     }
 
     /// Returns the query for what is missing of an attempt's output, if anything.
@@ -73,8 +67,7 @@ impl LoadedResults {
 impl SnapshotUpdater {
     /// Returns the directories that hold results and output, with the most complete one first.
     pub fn result_dirs(&self) -> Vec<&Path> {
-        let whole_copy_dir = self.results.whole_copy.as_ref().map(|copy| copy.dir.as_path());
-        whole_copy_dir.into_iter().chain([self.results.outputs_dir.as_path(), &self.snapshot.path]).collect()
+        vec![&self.results.outputs_dir, &self.snapshot.path]
     }
 
     /// Downloads the stdout and stderr of attempts into [`Self::result_dirs`], as far as they are not there yet.
@@ -85,7 +78,7 @@ impl SnapshotUpdater {
     }
 
     async fn query_outputs(&mut self, attempts: &[(&AttemptRecord, OutputExtent)]) -> Result<(), Error> {
-        while let Some(record_count) = self.prepare_for_query().await? {
+        while let Some(record_count) = self.queried_record_count() {
             let mut queries = BTreeMap::new();
             for (attempt, extent) in attempts {
                 let Some(id) = attempt.id else { continue };
@@ -97,7 +90,7 @@ impl SnapshotUpdater {
             let query = ResultQuery::Outputs(queries.into_values().collect());
             let mut store_output = |message| self.results.store_output(message);
             let outcome = self.replicas.read_results(record_count, query, &mut store_output).await;
-            if self.handle_outcome(outcome.map_err(|error| query_error(&error))?)? {
+            if outcome.map_err(|error| query_error(&error))? == QueryOutcome::Answered {
                 for (attempt, _) in attempts {
                     if let Some(loaded) = attempt.id.and_then(|id| self.results.outputs.get_mut(&id)) {
                         loaded.record_count = if attempt.has_result { u64::MAX } else { record_count };
@@ -117,7 +110,7 @@ impl SnapshotUpdater {
         max_size: (u32, u32),
     ) -> Result<BTreeMap<u32, Option<PreviewPatch>>, Error> {
         let mut patches = BTreeMap::new();
-        while let Some(record_count) = self.prepare_for_query().await? {
+        while let Some(record_count) = self.queried_record_count() {
             let tasks: Vec<_> = tasks.iter().copied().filter(|(index, _)| !patches.contains_key(index)).collect();
             if tasks.is_empty() {
                 break;
@@ -130,7 +123,7 @@ impl SnapshotUpdater {
             };
             let query = ResultQuery::Previews { tasks, max_size };
             let outcome = self.replicas.read_results(record_count, query, add_patch).await;
-            if self.handle_outcome(outcome.map_err(|error| query_error(&error))?)? {
+            if outcome.map_err(|error| query_error(&error))? == QueryOutcome::Answered {
                 break;
             }
         }
@@ -138,24 +131,8 @@ impl SnapshotUpdater {
     }
 
     /// Returns the length of the log that the snapshot has seen, or `None` if all results up to there are local.
-    async fn prepare_for_query(&mut self) -> Result<Option<u64>, Error> {
-        let Some(log_copy) = self.log_copy.as_ref().filter(|copy| copy.has_skipped_results) else { return Ok(None) };
-        let record_count = log_copy.assembler.next_position;
-        let Some(whole_copy) = &mut self.results.whole_copy else { return Ok(Some(record_count)) };
-        if whole_copy.assembler.next_position < record_count {
-            whole_copy.catch_up(&*self.replicas).await?;
-        }
-        Ok(None)
-    }
-
-    /// Returns `true` if the query was answered, and otherwise prepares for another attempt.
-    fn handle_outcome(&mut self, outcome: QueryOutcome) -> Result<bool, Error> {
-        if outcome == QueryOutcome::Unsupported {
-            let dir = self.snapshot.path.join(WHOLE_COPY_DIR);
-            self.results.whole_copy = LogCopy::start(&self.client.batch.path, &dir, LogSelection::EVERYTHING)?;
-            // Without a copy, a concurrent download has brought all results into the batch's own directory.
-            return Ok(self.results.whole_copy.is_none());
-        }
-        Ok(outcome == QueryOutcome::Answered)
+    fn queried_record_count(&self) -> Option<u64> {
+        let log_copy = self.log_copy.as_ref()?;
+        log_copy.has_skipped_results.then_some(log_copy.assembler.next_position)
     }
 }

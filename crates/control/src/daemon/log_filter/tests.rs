@@ -12,6 +12,8 @@ use titan_raft::{BoxedStream, RaftConfig, ReplicaEnvironment, ReplicaId};
 use titan_system::{BoxFuture, RealSystem, System};
 use titan_wal::WalStorage;
 
+use titan_raft::Raft;
+
 use super::*;
 use crate::record::encode_result_chunk_header;
 
@@ -73,7 +75,11 @@ fn assignment(number: u32) -> JournalEntry {
 
 /// Returns the records that a stream from `position` carries.
 fn select(base_dir: &Path, raft: &Raft, selection: LogSelection, position: u64) -> Vec<LogRecord> {
-    let mut filter = LogFilter::new(selection, BTreeMap::new(), LoggedResults::new(raft.clone(), &Arc::default()));
+    let mut filter = LogFilter::new(
+        selection,
+        BTreeMap::new(),
+        LoggedResults::new(std::sync::Arc::new(raft.clone()), &Arc::default()),
+    );
     filter.read_history(base_dir, raft).unwrap();
     raft.read(position, usize::MAX).unwrap().iter().filter_map(|record| filter.apply(record).unwrap()).collect()
 }
@@ -121,7 +127,7 @@ async fn file_lists_are_sent_only_if_selected() {
 async fn overlapping_chunks_of_two_leaders_are_read_once() {
     let chunks = [(0, "abcd"), (1, "b"), (2, "cdef"), (9, "after a gap")];
     let (_directory, raft) = commit(chunks.map(|(offset, text)| chunk(1, offset, text.as_bytes())).into()).await;
-    let mut results = LoggedResults::new(raft, &Arc::default());
+    let mut results = LoggedResults::new(std::sync::Arc::new(raft), &Arc::default());
     results.catch_up().unwrap();
     let mut buffer = [0; 5];
     assert!(results.read_at(attempt(1), 1, &mut buffer).unwrap());

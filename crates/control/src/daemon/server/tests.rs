@@ -113,7 +113,7 @@ fn calls_allowed_for_replicas() -> [DaemonCall; 6] {
 fn client_only_calls() -> [DaemonCall; 10] {
     use DaemonCall::{Diagnostics, Follow, InitialState, Listen, Probe, RemoveAll, Stage, Start, Summarize};
     let listen = Listen { ports: None };
-    let follow = Follow { from: 0 };
+    let follow = Follow(Default::default(), crate::selection::LogSelection::EVERYTHING);
     [listen, configure_call(), Probe, Stage, Start, Summarize, follow, InitialState, Diagnostics, RemoveAll]
 }
 

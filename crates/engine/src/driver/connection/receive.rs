@@ -4,7 +4,6 @@ use std::mem::take;
 use std::time::Duration;
 
 use titan_manager::worker_session::FrameContent;
-use titan_proto::files::{BlobRequest, BlobRequestKind};
 use titan_proto::frame::WireItem;
 use titan_proto::message::ToManager;
 use titan_proto::time::Timestamp;
@@ -105,10 +104,6 @@ impl AgentConnection {
                 self.emit(HostEvent::StoreFailed { attempt, error }).await;
             }
             match content {
-                FrameContent::Message(ToManager::RequestBlobChunk { stream, blob, offset, length_bytes }) => {
-                    let request = BlobRequest { stream, blob, kind: BlobRequestKind::Data, offset, length_bytes };
-                    self.offered_files.queue_request(request).map_err(protocol_violation)?;
-                }
                 FrameContent::Message(ToManager::RequestBlob(request)) => {
                     self.offered_files.queue_request(request).map_err(protocol_violation)?;
                 }

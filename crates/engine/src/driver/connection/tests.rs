@@ -56,7 +56,6 @@ fn new_connection(
             is_paused: watch::channel(false).1,
         },
         stop_rx,
-        can_store_results: true,
     }
 }
 

@@ -200,14 +200,12 @@ impl StagingContext {
             (Purpose::Plan, None) => {
                 ChunkOptions { is_local: true, needs_hash_for_reuse, is_first_attempt: true, single_use_id: None }
             }
-            (Purpose::Attempt(&StagingRequest { is_local, is_own_build, attempt, attempt_count, .. }), _) => {
-                ChunkOptions {
-                    is_local,
-                    needs_hash_for_reuse,
-                    is_first_attempt: attempt_count == 1 && attempt.epoch == Epoch(1),
-                    single_use_id: is_own_build.then(|| BlobId::single_use(attempt)),
-                }
-            }
+            (Purpose::Attempt(&StagingRequest { is_local, attempt, attempt_count, .. }), _) => ChunkOptions {
+                is_local,
+                needs_hash_for_reuse,
+                is_first_attempt: attempt_count == 1 && attempt.epoch == Epoch(1),
+                single_use_id: Some(BlobId::single_use(attempt)),
+            },
         };
         let chunk_listing = chunk.build_listing(&self.project_root, &self.split_cache, options)?;
         listing.add_chunk_identity(path, temporary_identity.unwrap_or(chunk_listing.identity));
