@@ -35,7 +35,7 @@ use titan_store::shutdown::{self, ShutdownReason};
 use titan_store::{BatchStore, StoredBatch};
 
 use crate::exit::{self, CliError};
-use crate::options::{CommonOptions, ManagerPlacement};
+use crate::options::CommonOptions;
 use crate::signals::SignalListener;
 use crate::stdio;
 
@@ -61,11 +61,7 @@ static HANDOVER_PLACEMENT: OnceLock<ReplicaPlacement> = OnceLock::new();
 ///
 /// Returns `false` if the batch must be managed by a local background process instead.
 pub(crate) fn try_plan_handover(options: &CommonOptions) -> bool {
-    let placement = match &options.detach.managers {
-        Some(ManagerPlacement::Local) => return false,
-        Some(ManagerPlacement::Hosts(placement)) => placement.clone(),
-        None => ReplicaPlacement::Default,
-    };
+    let placement = options.detach.managers.clone().unwrap_or(ReplicaPlacement::Default);
     let selection = HostSelectionEnv::from_process().and_then(|env| options.hosts.to_request().resolve(&env));
     // An invalid host selection is reported later, when the batch is created.
     let can_hand_over = selection.is_ok_and(|selection| {

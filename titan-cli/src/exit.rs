@@ -87,7 +87,7 @@ impl CliError {
 }
 
 impl From<Error> for CliError {
-    fn from(Error { kind, problem: message, remedy: hint }: Error) -> Self {
+    fn from(Error { kind, problem: message, remedy: hint, .. }: Error) -> Self {
         Self { code: exit_code::for_error(kind), output: ErrorOutput::Message { message, hint } }
     }
 }
@@ -100,7 +100,7 @@ impl From<CliError> for Error {
             ErrorOutput::Message { message, hint } => (message, hint),
             ErrorOutput::Formatted(text) => (text.trim_start_matches("error: ").to_owned(), None),
         };
-        Self { kind, problem: message, remedy: hint }
+        Self::new(kind, message).with_optional_hint(hint)
     }
 }
 

@@ -105,16 +105,7 @@ pub(crate) struct DetachOptions {
     /// Hosts that manage the detached batch: a number of hosts, a list of hosts, or `local` for the local machine
     /// [default: 3 hosts, or 1 in a smaller cluster]
     #[arg(long, value_name = "N|HOSTS", value_parser = parse_managers, requires = "detach", global = true, help_heading = "Batches")]
-    pub(crate) managers: Option<ManagerPlacement>,
-}
-
-/// Where the manager of a detached batch runs.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum ManagerPlacement {
-    /// In a background process on the local machine.
-    Local,
-    /// On the batch's hosts, as a group of replicas.
-    Hosts(ReplicaPlacement),
+    pub(crate) managers: Option<ReplicaPlacement>,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -127,19 +118,13 @@ pub(crate) enum ManagerPlacementError {
 
 /// Parses the value of `--managers`.
 ///
-/// The keyword `here` always means the local machine. In contrast, `local` is parsed as a host name, because a cluster
-/// may have a host with that name. If the cluster has no such host, `local` means the local machine too.
-pub(crate) fn parse_managers(text: &str) -> Result<ManagerPlacement, ManagerPlacementError> {
+/// `local` is parsed as a host name, and means the local machine only if the cluster has no such host.
+pub(crate) fn parse_managers(text: &str) -> Result<ReplicaPlacement, ManagerPlacementError> {
     match (text, text.parse::<usize>()) {
-        ("here", _) => Ok(ManagerPlacement::Local),
-        (_, Ok(count)) if (1..=MAX_MANAGERS).contains(&count) => {
-            Ok(ManagerPlacement::Hosts(ReplicaPlacement::Count(count)))
-        }
+        (_, Ok(count)) if (1..=MAX_MANAGERS).contains(&count) => Ok(ReplicaPlacement::Count(count)),
         (_, Ok(_)) => Err(ManagerPlacementError::InvalidCount),
         ("", _) => Err(ManagerPlacementError::Empty),
-        (names, _) => Ok(ManagerPlacement::Hosts(ReplicaPlacement::Hosts(
-            names.split(',').map(|name| name.trim().to_owned()).collect(),
-        ))),
+        (names, _) => Ok(ReplicaPlacement::Hosts(names.split(',').map(|name| name.trim().to_owned()).collect())),
     }
 }
 

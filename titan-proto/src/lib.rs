@@ -43,6 +43,7 @@ pub mod message;
 pub mod pacer;
 pub mod service;
 pub mod session;
+pub mod shell;
 pub mod terminal;
 pub mod time;
 

@@ -43,8 +43,6 @@ mod program;
 #[doc = include_str!("../../docs/guides/rust.md")]
 struct RustGuideDoctests;
 
-#[doc(hidden)]
-pub use program::Done;
 pub use program::{
     Batch, BatchError, BatchFile, BatchState, BatchStatus, Command, FinishedTask, HostState, Kernel, Part, Parts, Run,
     TaskResult, TaskStatus, Tasks, Value, init,

@@ -27,7 +27,7 @@ fn main() {
         .expect_err("without `init`, agents would rerun this test recursively");
     assert!(error.to_string().contains("titan::init()"), "{error}");
     titan::init();
-    let tests: [(&str, TestFn); 21] = [
+    let tests: [(&str, TestFn); _] = [
         ("results_include_output_exit_code_and_host", results_include_output_exit_code_and_host),
         ("failures_retries_and_timeouts_are_reported", failures_retries_and_timeouts_are_reported),
         ("declared_files_are_transferred", declared_files_are_transferred),
@@ -41,7 +41,6 @@ fn main() {
         ("kernel_writes_image", kernel_writes_image),
         ("kernel_parts_can_be_added_and_cancelled", kernel_parts_can_be_added_and_cancelled),
         ("invalid_kernels_and_clusters_are_rejected", invalid_kernels_and_clusters_are_rejected),
-        ("legacy_aliases_match_current_names", legacy_aliases_match_current_names),
         (
             "batch_file_respects_dependencies_and_retries_failures",
             batch_file_respects_dependencies_and_retries_failures,
@@ -248,51 +247,6 @@ fn invalid_kernels_and_clusters_are_rejected(dir: &Path) {
     assert!(Cluster::from_hosts(["-oProxyCommand=x"]).is_err());
     let error = Cluster::read(dir.join("missing.toml")).unwrap_err();
     assert!(error.to_string().contains("missing.toml"), "{error}");
-}
-
-/// Code that uses the former public names must still compile and behave the same.
-fn legacy_aliases_match_current_names(dir: &Path) {
-    use titan::cluster::{self, slots, slurm};
-    assert_eq!(cluster::Host::new("a", cluster::Reach::Local).reach, cluster::ConnectionMethod::Local);
-    assert_eq!(slurm::Asked::parse("-N 2").unwrap(), slurm::AllocationRequest::parse("-N 2").unwrap());
-    assert_eq!(
-        (slots::MOST_SLOTS, slurm::MOST_NODES, slurm::IDLE),
-        (slots::MAX_SLOTS, slurm::MAX_NODES, slurm::DEFAULT_IDLE_TIMEOUT)
-    );
-    // `Done` is the former name of `TaskResult`.
-    use titan::Done;
-    // `Asked` is the former name of `Usage`, and `Here` is the former name of `Local`.
-    use titan::ErrorKind::{Asked, Here, Hosts};
-
-    // Neither match has a wildcard arm, which proves that each set of names is exhaustive.
-    let match_old_names = |kind| match kind {
-        Asked => 0,
-        Here => 1,
-        Hosts => 2,
-    };
-    let match_new_names = |kind| match kind {
-        ErrorKind::Usage => 0,
-        ErrorKind::Local => 1,
-        ErrorKind::Hosts => 2,
-    };
-    assert_eq!([ErrorKind::Usage, ErrorKind::Local, ErrorKind::Hosts].map(match_old_names), [0, 1, 2]);
-    assert_eq!([ErrorKind::Asked, ErrorKind::Here, ErrorKind::Hosts].map(match_new_names), [0, 1, 2]);
-    assert_eq!(Kernel::new("no-such").params().unwrap_err().kind, ErrorKind::Usage);
-
-    assert_eq!(Cluster::here(), Cluster::local());
-    assert_eq!(Cluster::of_hosts(["render1"]).unwrap(), Cluster::from_hosts(["render1"]).unwrap());
-
-    // `may_run_twice` is the former name of `idempotent`. `Command` lacks `PartialEq`, so compare its `Debug` output.
-    let command = shell("echo {}", dir);
-    let idempotent = command.clone().idempotent();
-    assert_eq!(format!("{idempotent:?}"), format!("{:?}", command.clone().may_run_twice()));
-    assert_ne!(format!("{idempotent:?}"), format!("{command:?}"));
-
-    let legacy_result: Done = idempotent.map(&Cluster::here(), ["a"]).unwrap().next().unwrap().unwrap();
-    // The former name must also work in a struct literal. The choice of field (`wall`, the wall-clock run time) is
-    // arbitrary.
-    let result: TaskResult = Done { wall: None, ..legacy_result };
-    assert_eq!(result.text(), "a");
 }
 
 fn kernel_parts_can_be_added_and_cancelled(dir: &Path) {

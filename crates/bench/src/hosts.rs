@@ -13,6 +13,7 @@ use titan_config::cluster::{Cluster, ConnectionMethod, Host};
 use titan_launch::binaries::{ExecutableKind, HostBinary};
 use titan_launch::ssh::options::{SSH, SshDestination};
 use titan_launch::{binaries, script};
+use titan_proto::shell;
 
 use crate::metric::{MetricSpec, Threshold};
 use crate::process::ProcessStats;
@@ -79,7 +80,7 @@ fn measure_agent_upload(bench: &mut Bench, ssh_hosts: &SshHosts<'_>) -> io::Resu
     let agents = binaries::load_binaries(ExecutableKind::Agent).map_err(|error| io::Error::other(error.reason))?;
     let remove_commands: Vec<String> =
         agents.iter().map(|agent| script::remove_agent_command(&agent.file.hash)).collect();
-    let remove_agents_script = format!("exec /bin/sh -c {}", script::shell_quote(&remove_commands.join("; ")));
+    let remove_agents_script = format!("exec /bin/sh -c {}", shell::quote(&remove_commands.join("; ")));
     let time_first_byte_without_agent = |runner: &CommandRunner| {
         ProcessStats::measure(&mut ssh_hosts.ssh_command(ssh_hosts.first_host(), &remove_agents_script))?;
         ssh_hosts.seconds_to_first_byte(runner)

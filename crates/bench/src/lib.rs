@@ -51,7 +51,6 @@ pub enum BenchSection {
     /// Mandelbrot iteration rate, against the floating-point peak of one core
     Kernel,
     /// End-to-end image rendering and PNG encoding
-    #[value(name = "image", alias = "picture")]
     Image,
     /// Startup latency
     #[value(name = "start")]

@@ -163,16 +163,12 @@ impl Metric {
         };
         let (min_ratio, max_ratio) = self.ratio_range();
         json!({
-            // The `image` section was released as `picture`, so the JSON output keeps that name for compatibility.
             "section": if section == "image" { "picture" } else { section },
             "name": self.spec.name,
             "measured": self.value,
             "unit": self.spec.unit,
             "baseline": self.spec.baseline_name,
             "baseline_value": self.baseline_value,
-            // `bound`, `bound_value` and `aim` are the older names of `baseline`, `baseline_value` and `target`.
-            "bound": self.spec.baseline_name,
-            "bound_value": self.baseline_value,
             "ratio": self.ratio(),
             "lowest": min_ratio,
             "highest": max_ratio,
@@ -180,7 +176,6 @@ impl Metric {
             "at_least": min,
             "at_most": max,
             "target": target,
-            "aim": target,
             "met": self.meets_limit(),
         })
     }

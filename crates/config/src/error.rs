@@ -1,10 +1,16 @@
 //! User-facing error types.
 
 use std::borrow::Cow;
+use std::panic::AssertUnwindSafe;
+use std::sync::Arc;
 use std::{fmt, io};
 
 /// An error message with an optional hint on how to fix the problem.
-#[derive(Debug, Clone, PartialEq, Eq)]
+///
+/// If an operation of the system has caused the error, [`source`](std::error::Error::source) leads to its
+/// [`io::Error`]. Comparisons ignore the source.
+#[derive(Debug)]
+#[non_exhaustive]
 pub struct Error {
     /// The category of the error.
     pub kind: ErrorKind,
@@ -12,76 +18,80 @@ pub struct Error {
     pub problem: String,
     /// A hint on how to fix the problem, unless the message makes that obvious.
     pub remedy: Option<String>,
+    /// The error from which this one was converted.
+    original: AssertUnwindSafe<Option<Arc<dyn std::error::Error + Send + Sync>>>,
 }
 
-/// The category of an [`Error`]: [`Usage`](Self::Usage), [`Local`](Self::Local) or [`Hosts`](Self::Hosts).
-///
-/// `Usage` and `Local` are associated constants that alias the variants `Asked` and `Here`. They work in expressions
-/// and in exhaustive `match` patterns.
+/// The category of an [`Error`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum ErrorKind {
-    /// The user's request is invalid or cannot be satisfied. Prefer the alias [`ErrorKind::Usage`].
-    Asked,
-    /// An operation failed on the local machine. Prefer the alias [`ErrorKind::Local`].
-    Here,
+    /// The user's request is invalid or cannot be satisfied.
+    Usage,
+    /// The local machine failed to store data or to start a process or thread.
+    Local,
     /// No usable host is available.
     Hosts,
 }
 
-// `Usage` and `Local` are constants instead of variants for backward compatibility. Adding variants would break
-// exhaustive matches, and renaming the existing variants would break `use ErrorKind::Asked`.
-#[expect(non_upper_case_globals, reason = "these constants are used like variants")]
-impl ErrorKind {
-    /// The user's request is invalid or cannot be satisfied.
-    pub const Usage: Self = Self::Asked;
-    /// The local machine failed to store data or to start a process or thread.
-    pub const Local: Self = Self::Here;
-}
-
 impl Error {
+    /// Creates an error of the given kind.
+    pub fn new(kind: ErrorKind, message: impl fmt::Display) -> Self {
+        Self { kind, problem: message.to_string(), remedy: None, original: AssertUnwindSafe(None) }
+    }
+
     /// Creates an error of kind [`ErrorKind::Usage`].
     pub fn usage(message: impl fmt::Display) -> Self {
-        Self { kind: ErrorKind::Usage, problem: message.to_string(), remedy: None }
+        Self::new(ErrorKind::Usage, message)
     }
 
     /// Creates an error of kind [`ErrorKind::Local`].
     pub fn local(message: impl fmt::Display) -> Self {
-        Self { kind: ErrorKind::Local, problem: message.to_string(), remedy: None }
+        Self::new(ErrorKind::Local, message)
     }
 
     /// Creates an error of kind [`ErrorKind::Hosts`].
     pub fn hosts(message: impl fmt::Display) -> Self {
-        Self { kind: ErrorKind::Hosts, problem: message.to_string(), remedy: None }
+        Self::new(ErrorKind::Hosts, message)
     }
 
     /// Adds a hint on how to fix the problem.
     pub fn with_hint(self, hint: impl fmt::Display) -> Self {
         Self { remedy: Some(hint.to_string()), ..self }
     }
-}
 
-/// Aliases kept for backward compatibility.
-impl Error {
-    /// Alias of [`Error::usage`].
-    pub fn asked(message: impl fmt::Display) -> Self {
-        Self::usage(message)
+    /// Replaces the hint, or removes it.
+    #[doc(hidden)]
+    pub fn with_optional_hint(self, hint: Option<String>) -> Self {
+        Self { remedy: hint, ..self }
     }
 
-    /// Alias of [`Error::local`].
-    pub fn here(message: impl fmt::Display) -> Self {
-        Self::local(message)
+    /// Replaces the message with one that is computed from it.
+    #[doc(hidden)]
+    pub fn map_message(self, map: impl FnOnce(String) -> String) -> Self {
+        Self { problem: map(self.problem), ..self }
     }
 
-    /// Alias of [`Error::hosts`].
-    pub fn of_hosts(message: impl fmt::Display) -> Self {
-        Self::hosts(message)
-    }
-
-    /// Alias of [`Error::with_hint`].
-    pub fn with_remedy(self, hint: impl fmt::Display) -> Self {
-        self.with_hint(hint)
+    fn convert(kind: ErrorKind, error: impl std::error::Error + Send + Sync + 'static) -> Self {
+        let problem = error.to_string();
+        Self { kind, problem, remedy: None, original: AssertUnwindSafe(Some(Arc::new(error))) }
     }
 }
+
+impl Clone for Error {
+    fn clone(&self) -> Self {
+        let original = AssertUnwindSafe(self.original.0.clone());
+        Self { kind: self.kind, problem: self.problem.clone(), remedy: self.remedy.clone(), original }
+    }
+}
+
+impl PartialEq for Error {
+    fn eq(&self, other: &Self) -> bool {
+        (self.kind, &self.problem, &self.remedy) == (other.kind, &other.problem, &other.remedy)
+    }
+}
+
+impl Eq for Error {}
 
 impl fmt::Display for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -92,12 +102,16 @@ impl fmt::Display for Error {
     }
 }
 
-impl std::error::Error for Error {}
+impl std::error::Error for Error {
+    fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
+        let original = self.original.as_deref()?;
+        // Any other type is private to Titan, and would only repeat the message.
+        if original.is::<io::Error>() { Some(original) } else { original.source() }
+    }
+}
 
 /// A typed, user-facing error that converts to [`Error`].
-///
-/// The conversion drops the error's source, because adding a field to [`Error`] would be a breaking change.
-pub trait Diagnostic: std::error::Error {
+pub trait Diagnostic: std::error::Error + Send + Sync + 'static {
     /// Returns the category, which determines the exit code.
     fn kind(&self) -> ErrorKind {
         ErrorKind::Usage
@@ -111,13 +125,15 @@ pub trait Diagnostic: std::error::Error {
 
 impl<E: Diagnostic> From<E> for Error {
     fn from(error: E) -> Self {
-        Self { kind: error.kind(), problem: error.to_string(), remedy: error.hint() }
+        let hint = error.hint();
+        Self::convert(error.kind(), error).with_optional_hint(hint)
     }
 }
 
 impl From<io::Error> for Error {
     fn from(error: io::Error) -> Self {
-        if error.kind() == io::ErrorKind::InvalidInput { Self::usage(error) } else { Self::local(error) }
+        let is_usage = error.kind() == io::ErrorKind::InvalidInput;
+        Self::convert(if is_usage { ErrorKind::Usage } else { ErrorKind::Local }, error)
     }
 }
 
@@ -144,5 +160,29 @@ impl<P> ValueError<P> {
 impl<P> From<P> for ValueError<P> {
     fn from(problem: P) -> Self {
         Self::new(problem, "")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::error::Error as _;
+
+    use super::*;
+
+    #[derive(Debug, thiserror::Error)]
+    #[error("cannot save")]
+    struct SaveError(#[source] io::Error);
+
+    impl Diagnostic for SaveError {}
+
+    #[test]
+    fn source_is_the_system_error_also_after_a_change_of_the_message() {
+        let disk_full = || io::Error::from(io::ErrorKind::StorageFull);
+        for error in [Error::from(disk_full()), Error::from(SaveError(disk_full()))] {
+            let error = error.map_message(|message| format!("batch a: {message}")).with_hint("free space");
+            let source = error.source().and_then(|source| source.downcast_ref::<io::Error>());
+            assert_eq!(source.map(io::Error::kind), Some(io::ErrorKind::StorageFull));
+        }
+        assert!(Error::usage("no values").source().is_none());
     }
 }

@@ -17,6 +17,7 @@ pub mod templates;
 pub mod text;
 pub mod toml_file;
 pub mod units;
+pub mod value_regex;
 pub mod values;
 
 // Exported from the crate root, because exporting them from `cluster` would add them to the released API.

@@ -2,6 +2,8 @@
 
 use std::fmt::Write as _;
 
+use unicode_width::UnicodeWidthStr;
+
 /// Maximum number of characters of a name or value that a message quotes.
 const MAX_QUOTED_CHARS: usize = 60;
 /// Maximum number of paths that a message lists.
@@ -76,10 +78,10 @@ pub fn is_confusable_space(c: char) -> bool {
     !c.is_ascii() && (c.is_whitespace() || matches!(c, '\u{ad}' | '\u{200b}'..='\u{200f}' | '\u{2060}' | '\u{feff}'))
 }
 
-/// Estimates the width of printable text in terminal columns, based on the Unicode block of each character.
+/// Returns the width of printable text in terminal columns.
 #[inline]
 pub fn display_width(text: &str) -> usize {
-    if text.is_ascii() { text.len() } else { text.chars().map(char_width).sum() }
+    if text.is_ascii() { text.len() } else { text.width() }
 }
 
 /// Shortens printable text to `max_width` terminal columns, including the ellipsis that marks the cut.
@@ -87,12 +89,9 @@ pub fn truncate_to_width(text: &str, max_width: usize) -> String {
     if display_width(text) <= max_width {
         return text.to_owned();
     }
-    let mut width = 0;
-    let fits = |c: &char| {
-        width += char_width(*c);
-        width < max_width
-    };
-    text.chars().take_while(fits).chain(['…']).collect()
+    // A character can change the width of the one before it, so measure whole prefixes.
+    let prefixes = text.char_indices().map(|(end, _)| &text[..end]);
+    prefixes.take_while(|prefix| display_width(prefix) < max_width).last().unwrap_or_default().to_owned() + "…"
 }
 
 /// Appends spaces to printable text until it takes `width` terminal columns.
@@ -104,24 +103,6 @@ pub fn pad_to_width(text: &str, width: usize) -> String {
 fn is_invisible(c: char) -> bool {
     matches!(c, '\u{ad}' | '\u{61c}' | '\u{180e}' | '\u{200b}'..='\u{200f}' | '\u{2028}'..='\u{202e}'
         | '\u{2060}'..='\u{206f}' | '\u{feff}' | '\u{fff9}'..='\u{fffb}' | '\u{e0000}'..='\u{e0fff}')
-}
-
-fn char_width(c: char) -> usize {
-    match c {
-        // Combining marks and variation selectors.
-        '\u{300}'..='\u{36f}' | '\u{fe00}'..='\u{fe0f}' => 0,
-        // East Asian wide characters and emoji.
-        '\u{1100}'..='\u{115f}'
-        | '\u{2e80}'..='\u{a4cf}'
-        | '\u{ac00}'..='\u{d7a3}'
-        | '\u{f900}'..='\u{faff}'
-        | '\u{fe30}'..='\u{fe6f}'
-        | '\u{ff00}'..='\u{ff60}'
-        | '\u{ffe0}'..='\u{ffe6}'
-        | '\u{1f300}'..='\u{1faff}'
-        | '\u{20000}'..='\u{3fffd}' => 2,
-        _ => 1,
-    }
 }
 
 #[cfg(test)]
@@ -144,7 +125,7 @@ mod tests {
     fn wide_characters_take_two_columns() {
         assert_eq!(display_width("a大é"), 4);
         assert_eq!(pad_to_width("大", 3), "大 ");
-        assert_eq!(display_width("e\u{301}"), 1);
+        assert_eq!(["e\u{301}", "✅", "❤\u{fe0f}", "ที่"].map(display_width), [1, 2, 2, 1]);
         assert_eq!([5, 4, 3].map(|max_width| truncate_to_width("a大大", max_width)), ["a大大", "a大…", "a…"]);
     }
 }

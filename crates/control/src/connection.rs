@@ -116,11 +116,9 @@ impl DaemonConnector {
         // The directory for ssh's control sockets must be unique among all connectors in use.
         static NEXT_ID: AtomicUsize = AtomicUsize::new(0);
         let control_dir_name = format!("client-{}-{}", std::process::id(), NEXT_ID.fetch_add(1, Ordering::Relaxed));
-        let launch_context = transport.launch_context(
-            &Cluster { hosts, ssh: ssh.clone(), ..Cluster::default() },
-            &control_dir_name,
-            None,
-        )?;
+        let mut cluster = Cluster::default().with_hosts(hosts);
+        cluster.ssh = ssh.clone();
+        let launch_context = transport.launch_context(&cluster, &control_dir_name, None)?;
         Ok(Self {
             transport: Arc::clone(transport),
             launch_context: Arc::new(LaunchContext { reuses_logins: true, ..launch_context }),
@@ -140,7 +138,7 @@ impl DaemonConnector {
             return Err(error.clone());
         }
         // A daemon does not need the tasks' working directory, which may have been removed.
-        let launcher = self.transport.launcher(&Host { workdir: None, ..host.clone() }, &self.launch_context.ssh);
+        let launcher = self.transport.launcher(&host.without_workdir(), &self.launch_context.ssh);
         let start_timeout = self.launch_context.ssh.start_timeout;
         let result = retry_while_busy(start_timeout, || launcher.launch(&self.launch_context, daemon_name)).await;
         if let Err(error) = &result {

@@ -22,9 +22,9 @@ pub const BROKEN_PIPE: u8 = 141;
 
 pub fn for_error(kind: ErrorKind) -> u8 {
     match kind {
-        ErrorKind::Usage => USAGE,
         ErrorKind::Local => CANNOT_WRITE,
         ErrorKind::Hosts => NO_WORKERS,
+        _ => USAGE,
     }
 }
 

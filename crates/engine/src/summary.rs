@@ -91,8 +91,6 @@ impl RunSummary<'_> {
             let phases = self.phases();
             let totals = kernel_report.iter().flat_map(|report| &report.totals);
             summary["reused"] = counters.reused_count().into();
-            // The same count under a second key, which the JSON schema also includes.
-            summary["kept"] = counters.reused_count().into();
             summary["phases"] = json!({
                 "start_up": phases.startup.as_secs_f64(),
                 "compute": phases.compute.as_secs_f64(),

@@ -120,5 +120,5 @@ fn resolve_option_value(option: &str, value: &str) -> Result<String, Error> {
 }
 
 fn usage_error(error: OptionError) -> Error {
-    Error { remedy: error.hint.clone(), ..Error::usage(error) }
+    Error::usage(&error).with_optional_hint(error.hint)
 }

@@ -54,7 +54,7 @@ impl AgentSettings {
 /// Returns how to give `host` a directory for the agent. Only a login reads shell startup files.
 fn cache_dir_hint(host: &Host) -> &'static str {
     match host.reach {
-        _ if host.pod().is_some() => "in the pod template, mount an emptyDir volume on /tmp",
+        ConnectionMethod::Kubernetes(_) => "in the pod template, mount an emptyDir volume on /tmp",
         ConnectionMethod::Command(_) => {
             "make /tmp writable on the host, or have its 'command' start the shell with 'env XDG_CACHE_HOME=DIR sh'"
         }

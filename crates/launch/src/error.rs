@@ -5,9 +5,10 @@ use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 use titan_config::text::printable;
+use titan_proto::shell;
 
 use super::binaries::target_name;
-use super::script::{missing_loader, shell_quote};
+use super::script::missing_loader;
 use super::ssh_errors::{self, MAX_QUOTED_CHARS};
 
 /// A failure to start or connect to an agent.
@@ -132,12 +133,14 @@ impl LaunchError {
             Some(line) => format!("{} failed: {line}", command[0]),
             None => "the shell exited without output".to_owned(),
         };
-        let is_shell_safe = |c: char| c.is_ascii_alphanumeric() || "-_./:=@,".contains(c);
-        let quote_if_needed = |arg: &String| {
-            if !arg.is_empty() && arg.chars().all(is_shell_safe) { arg.clone() } else { shell_quote(arg) }
-        };
-        let command_line: String =
-            command.iter().map(quote_if_needed).collect::<Vec<_>>().join(" ").chars().take(MAX_QUOTED_CHARS).collect();
+        let command_line: String = command
+            .iter()
+            .map(|arg| shell::quote_if_needed(arg))
+            .collect::<Vec<_>>()
+            .join(" ")
+            .chars()
+            .take(MAX_QUOTED_CHARS)
+            .collect();
         let hint = format!("check that '{}' starts a shell that reads commands from stdin", printable(&command_line));
         Self::new(reason, Some(hint), LaunchErrorKind::Unreachable)
     }
@@ -251,7 +254,7 @@ pub fn install_hint(target: &str) -> String {
     // Cargo's cache has been cleaned.
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(2).unwrap_or(Path::new("")).join(SCRIPT);
     match script.to_str() {
-        Some(path) if script.is_file() => format!("build and install the agent: {} {architecture}", shell_quote(path)),
+        Some(path) if script.is_file() => format!("build and install the agent: {} {architecture}", shell::quote(path)),
         _ => format!("build and install the agent in Titan's source directory: {SCRIPT} {architecture}"),
     }
 }

@@ -47,9 +47,11 @@ impl HelperError {
 /// or the local machine. Any other host is returned unchanged.
 pub fn storage_host(host: &Host) -> Host {
     match host.reach {
-        ConnectionMethod::Slurm(_) => {
-            host.login_node().unwrap_or_else(|| Host { reach: ConnectionMethod::Local, agent: None, ..host.clone() })
-        }
+        ConnectionMethod::Slurm(_) => host.login_node().unwrap_or_else(|| {
+            let mut local_host = host.clone();
+            (local_host.reach, local_host.agent) = (ConnectionMethod::Local, None);
+            local_host
+        }),
         _ => host.clone(),
     }
 }
@@ -57,7 +59,7 @@ pub fn storage_host(host: &Host) -> Host {
 impl HelperClient {
     /// Starts an agent in helper mode on `host`.
     pub async fn connect(host: &Host, context: &LaunchContext) -> Result<Self, HelperError> {
-        let launcher = launcher_for(&Host { workdir: None, ..host.clone() }, &context.ssh);
+        let launcher = launcher_for(&host.without_workdir(), &context.ssh);
         Ok(Self { link: launcher.launch(context, helper::HELPER_MODE_ARG).await?, is_local: launcher.is_local() })
     }
 

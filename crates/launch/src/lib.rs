@@ -305,7 +305,7 @@ pub fn launcher_for(host: &Host, options: &SshOptions) -> Arc<dyn Launcher> {
         ConnectionMethod::Local => Arc::new(local::LocalLauncher::new(host)),
         ConnectionMethod::Command(args) => Arc::new(command::CommandLauncher::new(host, args)),
         ConnectionMethod::Ssh { .. } => Arc::new(ssh::SshLauncher::new(host, options.control)),
-        ConnectionMethod::Slurm(_) => unreachable!("a Slurm node belongs to a pool"),
-        ConnectionMethod::Deputy(_) => Arc::new(UnreachableLauncher),
+        // Only the leader of a detached batch can connect through a host daemon.
+        _ => Arc::new(UnreachableLauncher),
     }
 }

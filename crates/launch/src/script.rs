@@ -37,6 +37,7 @@ use std::time::Duration;
 use titan_agent::gpu::detect::DETECTION_SCRIPT;
 use titan_agent::serve::{SELF_CHECK_ARG, SELF_CHECK_PASSED};
 use titan_platform::bundle::{EXTENSION, LOADER};
+use titan_proto::shell;
 
 use super::binaries::{HostBinary, SharedLibrary};
 
@@ -185,13 +186,13 @@ pub(crate) fn strip_comments(file: &str) -> String {
 
 /// Returns a line that assigns `value` to the shell variable `name`.
 pub(crate) fn assign(name: &str, value: &str) -> String {
-    format!("{name}={}\n", shell_quote(value))
+    format!("{name}={}\n", shell::quote(value))
 }
 
 /// Like [`assign`], but a leading `~` stands for the home directory on the host.
 fn assign_path(name: &str, path: &Path) -> String {
     match path.strip_prefix("~") {
-        Ok(relative) => format!("{name}=\"$HOME\"/{}\n", shell_quote(&relative.to_string_lossy())),
+        Ok(relative) => format!("{name}=\"$HOME\"/{}\n", shell::quote(&relative.to_string_lossy())),
         Err(_) => assign(name, &path.to_string_lossy()),
     }
 }
@@ -205,20 +206,16 @@ fn define_export_task_env(env: &BTreeMap<String, String>) -> String {
 
 /// Returns the value of `_titan_agents`. POSIX shells have no arrays, so a list is a string of quoted words.
 fn agent_list(binaries: &[HostBinary]) -> String {
-    let words =
-        |binary: &HostBinary| format!("{} {} {} ", shell_quote(binary.uname), binary.file.hash, binary.file.size_bytes);
+    let words = |binary: &HostBinary| {
+        format!("{} {} {} ", shell::quote(binary.uname), binary.file.hash, binary.file.size_bytes)
+    };
     binaries.iter().map(words).collect()
 }
 
 /// Returns the value of `_titan_libraries`.
 fn library_list(libraries: &[SharedLibrary]) -> String {
     let words = |(index, library): (usize, &SharedLibrary)| {
-        format!("{index} {} {} {} ", shell_quote(&library.name), library.file.hash, library.file.size_bytes)
+        format!("{index} {} {} {} ", shell::quote(&library.name), library.file.hash, library.file.size_bytes)
     };
     libraries.iter().enumerate().map(words).collect()
-}
-
-/// Quotes `text` as a single argument for a POSIX shell.
-pub fn shell_quote(text: &str) -> String {
-    format!("'{}'", text.replace('\'', r"'\''"))
 }

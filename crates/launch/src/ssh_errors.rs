@@ -1,7 +1,7 @@
 //! Classifies ssh's error messages, to produce a summary and a hint and to decide whether a retry can succeed.
 
-use super::script::shell_quote;
 use super::{LaunchError, LaunchErrorKind};
+use titan_proto::shell;
 
 /// Maximum number of characters of ssh or host output to quote in an error.
 pub(super) const MAX_QUOTED_CHARS: usize = 200;
@@ -282,8 +282,8 @@ fn remove_key_command(output: &str) -> String {
         let (_, location) = line.split_once(" key in ")?;
         Some(location.rsplit_once(':')?.0)
     });
-    let file_option = known_hosts_path.map(|path| format!("-f {} ", shell_quote(path))).unwrap_or_default();
-    let host = text_between("Host key for ", " has changed").map_or_else(|| "HOST".to_owned(), shell_quote);
+    let file_option = known_hosts_path.map(|path| format!("-f {} ", shell::quote(path))).unwrap_or_default();
+    let host = text_between("Host key for ", " has changed").map_or_else(|| "HOST".to_owned(), shell::quote);
     format!("ssh-keygen {file_option}-R {host}")
 }
 

@@ -330,7 +330,7 @@ impl BatchHandle {
         let epoch = Epoch(recovered.epoch.0 + 1);
         let shut_down_on_host = move |host: Host, context: Arc<LaunchContext>| async move {
             // The working directory may have been deleted, and is not needed to reach the agent.
-            let launcher = launcher_for(&Host { workdir: None, ..host.clone() }, &context.ssh);
+            let launcher = launcher_for(&host.without_workdir(), &context.ssh);
             if let Some(allocator) = launcher.allocator() {
                 let is_cancelled = allocator.kill(&context).await;
                 return if is_cancelled {

@@ -112,7 +112,7 @@ impl BatchHandle {
                 Ok(RequestDelivery::NoManager) => {
                     Err(Error::local("they have stopped").with_hint("run the command again to start them"))
                 }
-                Err(error) => Err(Error { problem: printable(&error.problem), ..error }),
+                Err(error) => Err(error.map_message(|message| printable(&message))),
             }
         })?;
         Ok(Some(handle))
@@ -246,6 +246,6 @@ async fn send_values(
         };
         let progress_suffix =
             if sent_count > 0 { format!(" (after adding the first {sent_count} tasks)") } else { String::new() };
-        return Err(Error { problem: error.problem + &progress_suffix, ..error });
+        return Err(error.map_message(|message| message + &progress_suffix));
     }
 }

@@ -15,7 +15,7 @@ use titan_store::{StoredBatch, hints};
 pub enum LifecycleError {
     /// An error from another crate of Titan, which carries its own kind and hint.
     #[error("{}", .0.problem)]
-    Other(Error),
+    Other(#[source] Error),
     #[error(transparent)]
     ConfigFile(#[from] ConfigError),
     #[error(transparent)]

@@ -1,6 +1,6 @@
 //! Renders the jobs of a pipeline: a graph of their dependencies, colored by state, and a table of their counts.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use titan_config::text::{display_width, printable};
 use titan_proto::id::JobId;
 use titan_spec::batch::Job;
@@ -27,7 +27,7 @@ const ARROW_LENGTH: f64 = 7.0;
 /// A graph shrinks to fit the page, unless it is wider than this. It then scrolls.
 const MAX_FITTED_WIDTH: f64 = 1_600.0;
 
-pub(super) fn pipeline_section(history: &BatchHistory, jobs: &JobList) -> Markup {
+pub(super) fn pipeline_section(history: &BatchHistory, jobs: &JobList) -> Html {
     let job_row = |job: &JobProgress| {
         let counts = &job.counts;
         let [reused, failed, cancelled, running, waiting] =
@@ -63,7 +63,7 @@ struct Column {
 }
 
 /// `jobs` must have all jobs of the batch.
-fn graph(history: &BatchHistory, jobs: &[JobProgress]) -> Markup {
+fn graph(history: &BatchHistory, jobs: &[JobProgress]) -> Html {
     let dependencies = |job: &JobProgress| {
         let upstream_jobs = history.job(JobId(job.job)).map(Job::upstream_jobs).unwrap_or_default();
         upstream_jobs.into_iter().map(|upstream| upstream.0 as usize).collect()
@@ -117,7 +117,7 @@ fn edge_path(layout: &Layout, columns: &[Column], node_count: usize) -> String {
 }
 
 /// Draws a job's name and counts, above a bar that shows the states of its tasks.
-fn node(job: &JobProgress, width: f64) -> Markup {
+fn node(job: &JobProgress, width: f64) -> Html {
     let counts = &job.counts;
     let task_counts =
         [job.reused, counts.completed - job.reused, counts.failed, counts.cancelled, counts.running, counts.waiting()];

@@ -1,6 +1,6 @@
 //! Renders the progress of a batch and the state of its hosts, at the top of the live page.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use titan_config::text::{pluralize, printable};
 use titan_manager::HostId;
 use titan_store::end_marker::BatchLifecycle;
@@ -11,7 +11,7 @@ use super::tables::{row, table};
 
 const HOST_COLUMNS: &[&str] = &["host", "state", "load", "completed"];
 
-pub(super) fn progress_section(source: &ReportSource<'_>, progress: &BatchProgress) -> Markup {
+pub(super) fn progress_section(source: &ReportSource<'_>, progress: &BatchProgress) -> Html {
     let is_running = source.view.state == BatchLifecycle::Running;
     let finished_count = progress.completed + progress.failed + progress.cancelled;
     html! {
@@ -28,7 +28,7 @@ pub(super) fn progress_section(source: &ReportSource<'_>, progress: &BatchProgre
     }
 }
 
-fn host_row(source: &ReportSource<'_>, worker: &WorkerProgress) -> Markup {
+fn host_row(source: &ReportSource<'_>, worker: &WorkerProgress) -> Html {
     let history = source.history;
     let host_id = history.host_names.iter().position(|name| *name == worker.host).map(|index| HostId(index as u32));
     let slots = host_id.and_then(|host| history.annotations.max_slots.get(&host));

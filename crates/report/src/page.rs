@@ -2,7 +2,7 @@
 //!
 //! A page consists of *fragments*, each in an element with its own id, so that the live page can replace them.
 
-use maud::{Markup, PreEscaped, html};
+use maud::{Html, html};
 use titan_config::text::printable;
 use titan_config::units::human_duration;
 use titan_store::end_marker::BatchLifecycle;
@@ -27,9 +27,9 @@ const LEGACY_NOTE: &str = "This batch was started by Titan 0.1.0, which did not 
     lost attempts or uploaded bytes.";
 
 /// The id of an element of the page, and its content.
-pub type Fragment = (&'static str, Markup);
+pub type Fragment = (&'static str, Html);
 
-pub(super) fn render(source: &ReportSource<'_>, kind: PageKind) -> Markup {
+pub(super) fn render(source: &ReportSource<'_>, kind: PageKind) -> Html {
     let batch_header = source.stored.header.clone().unwrap_or_default();
     let title = format!("{} {}", printable(&batch_header.name), source.stored.id);
     let analysis = BatchAnalysis::new(source.history);
@@ -40,7 +40,7 @@ pub(super) fn render(source: &ReportSource<'_>, kind: PageKind) -> Markup {
     let timeline_json = build_timeline_data(source.history, &analysis).to_string().replace('<', "\\u003c");
     let is_live = kind == PageKind::Live;
     html! {
-        (PreEscaped("<!doctype html>\n"))
+        (Html::from_already_escaped_const("<!doctype html>\n"))
         html lang="en" { "\n"
             head { "\n"
                 meta charset="utf-8"; "\n"
@@ -50,7 +50,7 @@ pub(super) fn render(source: &ReportSource<'_>, kind: PageKind) -> Markup {
                 @if is_live {
                     link rel="stylesheet" href="page.css"; link rel="icon" href="data:,";
                 } @else {
-                    style { (PreEscaped(STYLESHEET)) }
+                    style { (Html::from_already_escaped_const(STYLESHEET)) }
                 } "\n"
             } "\n"
             body { "\n"
@@ -66,18 +66,18 @@ pub(super) fn render(source: &ReportSource<'_>, kind: PageKind) -> Markup {
                 } "\n"
                 main { "\n"
                     div id="pipeline" { (jobs) } "\n"
-                    (PreEscaped(TIMELINE_HTML))
+                    (Html::from_already_escaped_const(TIMELINE_HTML))
                     div id="failures" { (failures) } "\n"
                     (tasks_section(source.history, kind)) "\n"
                     div id="statistics" { (statistics) } "\n"
                     @if source.stored.specification(&reject_legacy).is_err() { p.note { (LEGACY_NOTE) } "\n" }
                 } "\n"
-                script type="application/json" id="data" { (PreEscaped(timeline_json)) } "\n"
+                script type="application/json" id="data" { (Html::from_already_escaped(timeline_json)) } "\n"
                 @if is_live {
                     dialog id="task" { button id="close" type="button" { "Close" } div id="task-details" {} } "\n"
                     script src="page.js" {} script src="live.js" {}
                 } @else {
-                    script { (PreEscaped(TIMELINE_SCRIPT)) } script { (PreEscaped(TASK_FILTER_SCRIPT)) }
+                    script { (Html::from_already_escaped_const(TIMELINE_SCRIPT)) } script { (Html::from_already_escaped_const(TASK_FILTER_SCRIPT)) }
                 } "\n"
             } "\n"
         } "\n"

@@ -1,6 +1,6 @@
 //! Renders the sections below the timeline: failures, the critical path, task durations and hosts.
 
-use maud::{Markup, PreEscaped, Render, html};
+use maud::{Html, ToHtml, html};
 use titan_config::text::{pluralize, printable, printable_lines, shorten};
 use titan_config::units::{human_duration, human_size};
 use titan_manager::HostId;
@@ -39,7 +39,7 @@ const HOST_COLUMNS: &[&str] = &[
     "downloaded",
 ];
 
-pub(super) fn failures_section(source: &ReportSource<'_>, groups: &[FailureGroup]) -> Markup {
+pub(super) fn failures_section(source: &ReportSource<'_>, groups: &[FailureGroup]) -> Html {
     html! { section {
         h2 { "Failures" } "\n"
         @for group in groups.iter().take(MAX_FAILURE_GROUPS) { (failure_group(source, group)) "\n" }
@@ -56,7 +56,7 @@ fn stderr_candidates<'h>(history: &'h BatchHistory, group: &FailureGroup) -> Vec
     group.first_tasks(MAX_STDERR_CANDIDATES).into_iter().filter_map(|task| history.task(task).attempt).collect()
 }
 
-fn failure_group(source: &ReportSource<'_>, group: &FailureGroup) -> Markup {
+fn failure_group(source: &ReportSource<'_>, group: &FailureGroup) -> Html {
     let history = source.history;
     let tasks: Vec<_> = group.first_tasks(MAX_TASKS_PER_GROUP).into_iter().map(|task| history.task(task)).collect();
     let host_names: Vec<&str> = group.hosts.iter().map(|host| history.host_name(*host)).collect();
@@ -87,7 +87,7 @@ fn failure_group(source: &ReportSource<'_>, group: &FailureGroup) -> Markup {
     } }
 }
 
-pub(super) fn critical_path_section(history: &BatchHistory, steps: &[CriticalPathStep<'_>]) -> Markup {
+pub(super) fn critical_path_section(history: &BatchHistory, steps: &[CriticalPathStep<'_>]) -> Html {
     html! { section {
         h2 { "Critical path" } "\n"
         p { "Each step started after the previous step finished." } "\n"
@@ -114,7 +114,7 @@ fn attempt_phrase(status: AttemptStatus) -> &'static str {
     }
 }
 
-pub(super) fn jobs_section(history: &BatchHistory, job_stats: &[JobStats<'_>]) -> Markup {
+pub(super) fn jobs_section(history: &BatchHistory, job_stats: &[JobStats<'_>]) -> Html {
     let job_row = |JobStats { job, durations_ms, memory_bytes, .. }: &JobStats<'_>| {
         let [median, p95, max] =
             [0.5, 0.95, 1.0].map(|q| quantile(durations_ms, q).map_or(String::new(), format_duration));
@@ -152,8 +152,8 @@ fn quantile(values: &[u64], q: f64) -> Option<u64> {
 }
 
 /// Draws a histogram of sorted durations as an SVG that is 24 units high, with 4 units of width per bin.
-fn histogram(durations_ms: &[u64]) -> Markup {
-    let (Some(&min_ms), Some(&max_ms)) = (durations_ms.first(), durations_ms.last()) else { return Markup::default() };
+fn histogram(durations_ms: &[u64]) -> Html {
+    let (Some(&min_ms), Some(&max_ms)) = (durations_ms.first(), durations_ms.last()) else { return Html::default() };
     let bin_width_ms = (max_ms - min_ms) / BIN_COUNT as u64 + 1;
     let mut bins = [0_usize; BIN_COUNT];
     for duration_ms in durations_ms {
@@ -166,12 +166,12 @@ fn histogram(durations_ms: &[u64]) -> Markup {
             @let height = (24.0 * (count as f64 / max_count as f64)).max(1.0);
             // maud cannot emit the self-closing `<rect/>`. Skipping its escaping is safe, because only numbers are
             // inserted.
-            (PreEscaped(format!(r#"<rect x="{}" y="{:.1}" width="3" height="{height:.1}"/>"#, index * 4, 24.0 - height)))
+            (Html::from_already_escaped(format!(r#"<rect x="{}" y="{:.1}" width="3" height="{height:.1}"/>"#, index * 4, 24.0 - height)))
         }
     } }
 }
 
-pub(super) fn hosts_section(history: &BatchHistory, hosts: &[HostUsage]) -> Markup {
+pub(super) fn hosts_section(history: &BatchHistory, hosts: &[HostUsage]) -> Html {
     let host_row = |host: &HostUsage, host_id| {
         let HostUsage { slot_count, task_lane_count, .. } = host;
         let counts = history.counters.host(HostId(host_id));
@@ -201,12 +201,12 @@ pub(super) fn hosts_section(history: &BatchHistory, hosts: &[HostUsage]) -> Mark
     } }
 }
 
-pub(super) fn table(columns: &[&str], rows: &Markup) -> Markup {
+pub(super) fn table(columns: &[&str], rows: &Html) -> Html {
     html! { table { thead { tr { @for column in columns { th { (column) } } } } "\n" tbody { "\n" (rows) } } "\n" }
 }
 
 /// Renders a table row. Each cell repeats the name of its column, because narrow screens hide the header row.
-pub(super) fn row(columns: &[&str], cells: &[&dyn Render]) -> Markup {
+pub(super) fn row(columns: &[&str], cells: &[&dyn ToHtml]) -> Html {
     html! { tr { @for (column, cell) in columns.iter().zip(cells) { td data-head=(column) { (cell) } } } "\n" }
 }
 

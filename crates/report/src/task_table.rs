@@ -1,6 +1,6 @@
 //! Renders the table of tasks, and the details of one task.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use titan_config::text::{pluralize, printable, printable_lines, truncate_chars};
 use titan_listing::columns::TaskColumn;
 use titan_manager::TaskLifecycle;
@@ -25,7 +25,7 @@ const SHOWN_TAILS: OutputExtent =
 /// Number of a task's latest attempts that its details show.
 const MAX_SHOWN_ATTEMPTS: usize = 5;
 
-pub(super) fn tasks_section(history: &BatchHistory, kind: PageKind) -> Markup {
+pub(super) fn tasks_section(history: &BatchHistory, kind: PageKind) -> Html {
     html! { section id="tasks" {
         h2 { "Tasks" } "\n"
         div.controls {
@@ -47,7 +47,7 @@ pub(super) fn tasks_section(history: &BatchHistory, kind: PageKind) -> Markup {
     } }
 }
 
-fn static_list(history: &BatchHistory) -> Markup {
+fn static_list(history: &BatchHistory) -> Html {
     let tasks = TaskQuery { order: TaskOrder::State, ..TaskQuery::default() }.run(history);
     html! {
         (table(history, &tasks[..tasks.len().min(MAX_STATIC_ROWS)], PageKind::File))
@@ -61,7 +61,7 @@ fn static_list(history: &BatchHistory) -> Markup {
 }
 
 /// Renders the rows that match `query` from `offset` on, and the buttons that show other rows.
-pub(super) fn live_list(history: &BatchHistory, query: &TaskQuery, offset: usize) -> Markup {
+pub(super) fn live_list(history: &BatchHistory, query: &TaskQuery, offset: usize) -> Html {
     let tasks = query.run(history);
     let start = offset.min(tasks.len().saturating_sub(1)) / LIVE_PAGE_ROWS * LIVE_PAGE_ROWS;
     let end = tasks.len().min(start + LIVE_PAGE_ROWS);
@@ -79,7 +79,7 @@ pub(super) fn live_list(history: &BatchHistory, query: &TaskQuery, offset: usize
     }
 }
 
-fn table(history: &BatchHistory, tasks: &[TaskId], kind: PageKind) -> Markup {
+fn table(history: &BatchHistory, tasks: &[TaskId], kind: PageKind) -> Html {
     html! { div.scroll { table {
         thead { tr { @for column in TaskColumn::ALL { th { (column.title()) } } } } "\n"
         tbody { @for task in tasks.iter().map(|task| history.task(*task)) {
@@ -101,7 +101,7 @@ pub fn task_outputs<'h>(history: &'h BatchHistory, id: &str) -> Vec<(&'h Attempt
 }
 
 /// Renders a task's values, command and output.
-pub(super) fn task_details(source: &ReportSource<'_>, task: &TaskView<'_>) -> Markup {
+pub(super) fn task_details(source: &ReportSource<'_>, task: &TaskView<'_>) -> Html {
     let attempts: Vec<&AttemptRecord> = task.attempts().into_iter().filter(|attempt| attempt.has_started()).collect();
     let logs_command = source.stored.command("logs --all-attempts");
     html! {

@@ -129,7 +129,7 @@ pub struct ServiceReplicaProgress {
     pub state: ReplicaState,
     pub host: Option<String>,
     /// The replica's address, if it is ready.
-    #[serde(rename = "at")]
+    #[serde(alias = "at")]
     pub address: Option<String>,
     pub restarts: u32,
     /// The reason for the last failure. `None` while the replica is ready.

@@ -136,14 +136,7 @@ impl Refusal {
 
     /// Converts the refusal to an error for the user whose copy of the batch is in `batch_dir`.
     pub fn into_error(self, batch_dir: &Path) -> Error {
-        Self { hint: self.hint.map(|hint| format_explanation(batch_dir, &hint).into()), ..self }.into()
-    }
-}
-
-// The released API documents this conversion. It does not complete the hint, so use `Refusal::into_error` instead.
-impl From<Refusal> for Error {
-    fn from(Refusal { message, hint }: Refusal) -> Self {
-        Self { remedy: hint.map(|hint| hint.to_string()), ..Self::usage(message) }
+        Error::usage(self.message).with_optional_hint(self.hint.map(|hint| format_explanation(batch_dir, &hint)))
     }
 }
 

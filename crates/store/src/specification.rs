@@ -13,7 +13,7 @@ use std::path::Path;
 use std::time::SystemTime;
 
 use kernels::Kernel;
-use kernels::mandelbrot::zoom::Zoom;
+use kernels::mandelbrot::zoom::{FORMAT_6, Zoom};
 use kernels::mandelbrot::{FORMAT_2, FORMAT_3, Mandelbrot};
 use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
@@ -137,10 +137,11 @@ impl BatchSpecification {
     fn decode(header: BatchHeader, body: &[u8]) -> Option<Self> {
         let SpecificationBody { format, secret, mut batch } = serde_json::from_slice(body).ok()?;
         match format {
-            None => keep_rendering_behavior(&mut batch, &[FORMAT_2, FORMAT_3]),
-            Some(3) => keep_rendering_behavior(&mut batch, &[FORMAT_3]),
-            // Formats 5 to 7 only add journal entries, and keys whose defaults suit earlier batches.
-            Some(4..=BATCH_FORMAT) => {}
+            None => keep_rendering_behavior(&mut batch, &[FORMAT_2, FORMAT_3, FORMAT_6]),
+            Some(3) => keep_rendering_behavior(&mut batch, &[FORMAT_3, FORMAT_6]),
+            // Later formats otherwise only add journal entries, and keys whose defaults suit earlier batches.
+            Some(4..=6) => keep_rendering_behavior(&mut batch, &[FORMAT_6]),
+            Some(BATCH_FORMAT) => {}
             Some(_) => return None,
         }
         Some(Self { header, secret, batch })
@@ -159,7 +160,7 @@ pub fn parse_format(bytes: &[u8]) -> Option<u8> {
 }
 
 /// Makes a batch of an earlier release render as that release did, by setting `format_options` for its rendering
-/// kernels. Formats 3 and 4 each changed their arithmetic, defaults and colors.
+/// kernels. Formats 3 and 4 each changed their arithmetic, defaults and colors, and format 7 the names of speeds.
 fn keep_rendering_behavior(batch: &mut Batch, format_options: &[&str]) {
     let is_render_kernel = |kernel: &str| [Mandelbrot.name(), Zoom.name()].contains(&kernel);
     for job in &mut batch.jobs {

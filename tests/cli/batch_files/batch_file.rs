@@ -131,7 +131,7 @@ after = ["b"]
 [[job]]
 name = "d"
 shell = "echo d"
-after = [{ job = "b", when = "ended" }]
+after = [{ job = "b", when = "finished" }]
 "#;
 
 #[test]
@@ -139,7 +139,7 @@ fn dependents_of_failed_task_are_cancelled_and_reported() {
     let (_, output) = run_batch_file(FAILING_PIPELINE, "", EXIT_TASK_FAILED);
     let mut lines: Vec<String> = output.stdout_text().lines().map(str::to_owned).collect();
     lines.sort();
-    // Job `d` runs despite the failure, because `when = "ended"` only requires that its dependency has finished.
+    // Job `d` runs despite the failure, because `when = "finished"` only requires that its dependency has finished.
     assert_eq!(lines, ["b 1", "b 3", "d"]);
     for message in [
         "1 task FAILED on localhost: exit 3 (task a:2)",

@@ -101,7 +101,7 @@ fn exited_service_restarts_while_dependent_tasks_wait() {
 
 #[test]
 fn permanent_service_failure_fails_dependent_tasks() {
-    let batch_file = "[[service]]\nname = \"db\"\nshell = \"echo no disk; exit 3\"\nrestart = { most = 1, wait = 0 }\nready = { shell = \"false\" }\n\
+    let batch_file = "[[service]]\nname = \"db\"\nshell = \"echo no disk; exit 3\"\nrestart = { max = 1, wait = 0 }\nready = { shell = \"false\" }\n\
                 [[job]]\nname = \"load\"\nshell = \"echo {service.db}\"\narray = { n = [1, 2] }\n";
     let env = env_with_batch_file(batch_file);
     let output = env.run_titan("batch b.toml").assert_exit_code(1);
@@ -125,7 +125,7 @@ fn failed_readiness_or_liveness_check_stops_service() {
         output.stderr
     );
     // The job creates the file `ill`, which makes the liveness check fail.
-    let unhealthy_service = "[[service]]\nname = \"db\"\nshell = \"exec sleep 100\"\nrestart = 0\nalive = { shell = \"test ! -e {here}/ill\", every = \"20ms\", tries = 2 }\n";
+    let unhealthy_service = "[[service]]\nname = \"db\"\nshell = \"exec sleep 100\"\nrestart = 0\nliveness = { shell = \"test ! -e {here}/ill\", interval = \"20ms\", failure_threshold = 2 }\n";
     let env = env_with_batch_file(&format!(
         "{unhealthy_service}[[job]]\nname = \"a\"\nshell = \"touch {{here}}/ill; sleep 100\"\nafter = [\"db\"]\n"
     ));
@@ -142,7 +142,7 @@ shell = "echo {replica} > data-{replica}; trap 'echo saved >> data-{replica}; ex
 replicas = 2
 ready = { shell = "test -e up" }
 stop = "INT"
-keep = ["data-{replica}"]
+outputs = ["data-{replica}"]
 [[service]]
 name = "front"
 shell = "exec sleep 1000"

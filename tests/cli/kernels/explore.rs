@@ -34,9 +34,9 @@ fn view_follows_user_input_and_matches_cli_render() {
     let env = TestEnv::new();
     let viewport_center = [320.0, 200.0];
     let namespace = LoopbackNamespace::new(&env);
-    // With `--stay 0s`, titan exits as soon as the page is closed.
+    // With `--idle-timeout 0s`, titan exits as soon as the page is closed.
     let (mut titan, url) =
-        spawn_explorer(namespace.command(&env, titan_path()).args(["explore", "--no-open", "--stay", "0s"]));
+        spawn_explorer(namespace.command(&env, titan_path()).args(["explore", "--no-open", "--idle-timeout", "0s"]));
     let mut browser = Browser::launch(namespace.command(&env, Path::new("/bin/sh")), VIEWPORT);
     browser.navigate(&url);
     let initial_view = assert_view_matches_cli_render(&env, &mut browser);

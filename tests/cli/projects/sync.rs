@@ -296,11 +296,10 @@ fn reports_checkpoint_venv_and_ignore_file_mistakes() {
         .assert_stderr_contains("cannot save checkpoint typo: the task has not created it");
     env.write(".venv/bin/python", "");
     env.run_titan("map --sync .venv/bin/python ::: a").assert_exit_code(2).assert_stderr_contains("add --venv");
-    // A UTF-16 byte-order mark, followed by one line.
+    // A UTF-16 byte-order mark, followed by the line `s`.
     env.write(".titanignore", b"\xff\xfes\0\n\0");
-    env.run_titan("map --sync true ::: a")
-        .assert_exit_code(2)
-        .assert_stderr_contains("'.titanignore' is encoded in UTF-16");
+    env.write("s", "");
+    env.run_titan("map --sync -s 'test ! -e s # {}' ::: a").assert_exit_code(0);
 }
 
 #[test]

@@ -48,7 +48,7 @@ impl BatchFollowers {
     fn finish_batch_and_check_output(self, env: &TestEnv) {
         env.unblock_tasks();
         let events = self.event_log.wait().assert_exit_code(0).json_lines();
-        let count_events = |kind: &str| events.iter().filter(|event| event["event"] == kind).count();
+        let count_events = |kind: &str| events.iter().filter(|event| event["kind"] == kind).count();
         assert_eq!((count_events("COMPLETED"), count_events("ENDED")), (1, 1), "{events:#?}");
         let mut states: Vec<_> =
             self.status.wait().assert_exit_code(0).json_lines().iter().map(|status| status["state"].clone()).collect();
@@ -156,7 +156,7 @@ fn event_log_is_consistent_throughout_download() {
             let events =
                 env.run_titan(&format!("logs --json {}", latest_batch_id(&env))).assert_exit_code(0).json_lines();
             let mut events: Vec<_> =
-                events.iter().map(|event| format!("{} {}", event["event"], event["task"])).collect();
+                events.iter().map(|event| format!("{} {}", event["kind"], event["task"])).collect();
             events.sort();
             events
         };

@@ -347,9 +347,6 @@ fn output_of_batch_management_commands_matches_schema() {
     let distinct_values = |key: &str| events.iter().map(|event| event[key].as_str().unwrap()).collect::<BTreeSet<_>>();
     let expected = ["ASSIGNED", "ATTEMPT_FAILED", "CANCELLED", "COMPLETED", "FAILED", "REVERTED", "STARTED", "STOPPED"];
     assert_eq!(distinct_values("kind"), BTreeSet::from(expected));
-    // Each event also has the legacy key `event`, which holds an older name for its `kind`.
-    let expected = ["ATTEMPT_FAILED", "BEGAN", "CANCELLED", "COMPLETED", "ENDED", "FAILED", "GIVEN", "TAKEN_BACK"];
-    assert_eq!(distinct_values("event"), BTreeSet::from(expected));
     assert_eq!(
         run_and_validate("logs --json map 2").iter().map(|chunk| chunk["text"].clone()).collect::<Vec<_>>(),
         ["out\n", "err\n"]

@@ -464,7 +464,7 @@ fn files_of_deleted_pod_are_not_offered_for_fetching() {
     let specification = String::from_utf8_lossy(&specification);
     let from_hosts = specification.split_once(r#""hosts":[{"#).map(|(_, rest)| format!("[{{{rest}")).unwrap();
     let mut pods: Value = serde_json::Deserializer::from_str(&from_hosts).into_iter().next().unwrap().unwrap();
-    pods[0]["env"]["TITAN_POOL_POD"] = pod.to_string().into();
+    pods[0]["reach"] = json!({ "kubernetes": pod });
     std::fs::write(latest_batch_dir(&env).join("hosts.json"), serde_json::to_vec(&pods).unwrap()).unwrap();
     env.unblock_tasks();
     map.wait()

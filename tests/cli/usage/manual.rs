@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::Path;
 
-use regex_lite::Regex;
+use regex::Regex;
 use titan_tests::transcript::{REPOSITORY, page_paths};
 
 /// Every clone and source package contains the images.

@@ -134,7 +134,7 @@ fn detached_service_stays_up_and_can_be_redeployed() {
         let fetch_page = |replica: serde_json::Value| {
             // The `at` key holds the replica's address and port.
             let wget_command =
-                format!("busybox timeout 5 busybox wget -q -O - http://{}/", replica["at"].as_str().unwrap());
+                format!("busybox timeout 5 busybox wget -q -O - http://{}/", replica["address"].as_str().unwrap());
             String::from_utf8(cluster.testbed.hosts()[0].exec_as_worker(&wget_command).stdout).unwrap()
         };
         ready_replicas().into_iter().map(fetch_page).collect()

@@ -48,7 +48,7 @@ impl Transport for SimTransport {
         _: Option<&TempFileRegistry>,
     ) -> Result<LaunchContext, Error> {
         // Pass a cluster without hosts, so that no ssh state is set up.
-        LaunchContext::new(&Cluster { ssh: cluster.ssh.clone(), ..Cluster::default() }, name, None)
+        LaunchContext::new(&cluster.with_hosts(Vec::new()), name, None)
     }
 
     fn launcher(&self, host: &Host, _: &SshOptions) -> Arc<dyn Launcher> {

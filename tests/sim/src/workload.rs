@@ -87,27 +87,27 @@ pub(crate) fn build_host(scenario: &SimScenario, machine: MachineId) -> Host {
         // simulated transport ignores the destination.
         _ => ConnectionMethod::Ssh { destination: String::new(), user: None, port: None },
     };
-    Host { slots: Slots::Exactly(scenario.slots[machine.0]), ..Host::new(machine.name(), connection_method) }
+    Host::new(machine.name(), connection_method).with_slots(Slots::Exactly(scenario.slots[machine.0]))
 }
 
 fn build_cluster(scenario: &SimScenario) -> Cluster {
-    let scheduler = Scheduler {
-        tick: Duration::from_millis(500),
-        heartbeat: Duration::from_secs(1),
-        unhealthy_after: scenario.unhealthy_after,
-        speculates: scenario.speculates,
-        lease: scenario.lease,
-        // Every fault is eventually repaired, so these two limits are set too high to fail a task or the batch.
-        wait_for_hosts: Some(Duration::from_secs(600)),
-        crash_limit: 100,
-        quarantine: Duration::from_secs(2),
-        ..Scheduler::default()
-    };
+    let mut scheduler = Scheduler::default();
+    scheduler.tick = Duration::from_millis(500);
+    scheduler.heartbeat = Duration::from_secs(1);
+    scheduler.unhealthy_after = scenario.unhealthy_after;
+    scheduler.speculates = scenario.speculates;
+    scheduler.lease = scenario.lease;
+    // Every fault is eventually repaired, so these two limits are set too high to fail a task or the batch.
+    scheduler.wait_for_hosts = Some(Duration::from_secs(600));
+    scheduler.crash_limit = 100;
+    scheduler.quarantine = Duration::from_secs(2);
+
     scheduler.check().expect("the simulated settings are consistent");
     let machines =
         scenario.machines().filter(|machine| scenario.slots[machine.0] > 0 && scenario.spare_host != Some(*machine));
     let hosts = machines.map(|machine| build_host(scenario, machine)).collect();
-    let mut cluster = Cluster { hosts, scheduler, ..Cluster::default() };
+    let mut cluster = Cluster::default().with_hosts(hosts);
+    cluster.scheduler = scheduler;
     cluster.ssh.start_timeout = Duration::from_secs(4);
     cluster
 }

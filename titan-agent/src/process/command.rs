@@ -10,10 +10,10 @@ use titan_platform::fd_limit;
 use titan_platform::spawn::{ProgramSpec, Redirect};
 use titan_proto::command::{CommandArg, TaskWorkdir};
 use titan_proto::message::AttemptOutcome;
+use titan_proto::shell::quote_if_needed;
 
 use super::attempt::CommandAttempt;
 use super::environment::TaskEnvironment;
-use super::interpreter::shell_quote;
 use super::path_search::ProgramLookupError;
 use super::shell;
 
@@ -165,7 +165,7 @@ fn lookup_error_to_outcome(
             format!("{name}: command not found on {host_name} (PATH={})", search_path.display())
         }
         ProgramLookupError::NotExecutable(file) => {
-            let quoted_file = shell_quote(&file.to_string_lossy());
+            let quoted_file = quote_if_needed(&file.to_string_lossy());
             let file = file.display();
             format!(
                 "cannot start {name} on {host_name}: {file} is not executable: permission denied (chmod +x {quoted_file})"

@@ -9,6 +9,7 @@ use std::io::Read;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
+use titan_proto::shell::quote_if_needed;
 
 /// Maximum length of a shebang line. This matches the limit in Linux.
 const MAX_SHEBANG_BYTES: u64 = 256;
@@ -46,7 +47,7 @@ impl ProgramInterpreter {
                 let interpreter = String::from_utf8_lossy(line.trim_ascii_end());
                 // Suggest perl, because `sed -i` differs between Linux and macOS, and the user may fix the file on
                 // either system.
-                let hint = format!("perl -pi -e 's/\\r$//' {}", shell_quote(name));
+                let hint = format!("perl -pi -e 's/\\r$//' {}", quote_if_needed(name));
                 let message = format!(
                     "the shebang line ends in CRLF, so the interpreter is read as '{interpreter}\\r'; fix it \
                      with: {hint}"
@@ -79,12 +80,6 @@ pub(super) struct ExecDiagnosis {
 fn diagnose_missing_file(file_kind: &str, file: &Path, hint: &str) -> Option<ExecDiagnosis> {
     let format_message = || format!("{file_kind} {} does not exist: {hint}", file.display());
     (!file.exists()).then(|| ExecDiagnosis { message: format_message(), is_program_fault: false })
-}
-
-/// Quotes a file name, if necessary, so that it can be pasted into a shell.
-pub(super) fn shell_quote(name: &str) -> String {
-    let is_plain = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_./-+,:@%".contains(&byte));
-    if is_plain { name.to_owned() } else { format!("'{}'", name.replace('\'', "'\\''")) }
 }
 
 /// Returns true if the file's first line looks like text. Shells make the same check before they run a file as a

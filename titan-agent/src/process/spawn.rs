@@ -10,9 +10,10 @@ use rustix::io::Errno;
 use titan_platform::errors::is_resource_shortage;
 use titan_platform::spawn::{ProgramSpec, SpawnError, SpawnedProcess};
 use titan_proto::message::AttemptOutcome;
+use titan_proto::shell::quote_if_needed;
 
 use super::attempt::CommandAttempt;
-use super::interpreter::{ExecDiagnosis, ProgramInterpreter, may_be_script, shell_quote};
+use super::interpreter::{ExecDiagnosis, ProgramInterpreter, may_be_script};
 use super::path_search::is_executable;
 use super::shell;
 
@@ -101,7 +102,7 @@ fn classify_exec_error(
             AttemptOutcome::failed("the argument list is too long for the operating system")
         }
         io::ErrorKind::PermissionDenied if !is_executable(&file) => {
-            AttemptOutcome::failed(format!("{os_reason} (chmod +x {})", shell_quote(name)))
+            AttemptOutcome::failed(format!("{os_reason} (chmod +x {})", quote_if_needed(name)))
         }
         io::ErrorKind::PermissionDenied => AttemptOutcome::failed(os_reason),
         _ if is_format_error && may_be_script(&file) => {

@@ -52,10 +52,8 @@ Put -- before values that start with a dash.";
 pub(super) fn run(args: &AddArgs) -> Result<u8, CliError> {
     let handle = args.target.find_batch()?;
     let batch = handle.partial_specification()?.batch;
-    let add_error_context = |error: Error| Error {
-        problem: format!("cannot {OPERATION} batch {}: {}", handle.stored.id, error.problem),
-        ..error
-    };
+    let add_error_context =
+        |error: Error| error.map_message(|message| format!("cannot {OPERATION} batch {}: {message}", handle.stored.id));
     let existing_lists = value_lists_of_map(&batch).map_err(add_error_context)?;
     let sources = parse_sources(args, &handle.stored, existing_lists).map_err(add_error_context)?;
     let mut lists = ValueLists { sources, ..existing_lists.clone() };

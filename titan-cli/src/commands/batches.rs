@@ -66,8 +66,6 @@ fn batch_json(batch: &StoredBatch, overview: Option<&BatchOverview>) -> serde_js
         "command": header.command_line,
         "state": overview.map(|overview| overview.state.as_str()),
         "started": format_timestamp(header.started_at_ms),
-        // Former name of `started`, kept for compatibility.
-        "began": format_timestamp(header.started_at_ms),
         "exit_code": overview.and_then(|overview| overview.exit_code),
         "tasks": overview.map(|overview| json!({
             "total": overview.total, "growing": overview.is_growing, "final_total": overview.final_total,

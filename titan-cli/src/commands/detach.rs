@@ -8,7 +8,7 @@ use titan_store::BatchStore;
 use super::{frontend, target};
 use crate::batch::announce_detached;
 use crate::exit::{self, CliError};
-use crate::options::{ManagerPlacement, StorageOptions, parse_managers};
+use crate::options::{StorageOptions, parse_managers};
 use crate::stdio;
 
 /// Detach a batch, so that it keeps running on its hosts without the local machine
@@ -20,7 +20,7 @@ pub(crate) struct DetachArgs {
     batch: Option<String>,
     /// Number of manager replicas, or the hosts to run them on [default: 3, or 1 with fewer than 3 hosts]
     #[arg(long, value_name = "N|HOSTS", value_parser = parse_managers)]
-    managers: Option<ManagerPlacement>,
+    managers: Option<ReplicaPlacement>,
     #[command(flatten)]
     storage: StorageOptions,
 }
@@ -45,10 +45,7 @@ pub(super) fn run(args: &DetachArgs) -> Result<u8, CliError> {
         ));
         return Ok(exit::SUCCESS);
     }
-    let placement = match &args.managers {
-        Some(ManagerPlacement::Hosts(placement)) => placement,
-        Some(ManagerPlacement::Local) | None => &ReplicaPlacement::Default,
-    };
+    let placement = args.managers.as_ref().unwrap_or(&ReplicaPlacement::Default);
     announce_detached(&handle.detach(placement)?, batch);
     Ok(exit::SUCCESS)
 }

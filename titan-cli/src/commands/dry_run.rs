@@ -38,9 +38,9 @@ pub(super) fn print_hosts(batch: &Batch) {
     for host in &batch.cluster.hosts {
         let slots_description = match host.slots {
             _ if host.allocated_cores().is_some() => pluralize(host.guessed_slots().into(), "slot"),
-            Slots::Cores => "one slot per core".to_owned(),
             Slots::Exactly(slot_count) => pluralize(slot_count.into(), "slot"),
             Slots::Jobs(jobs_option) => format!("slots: {jobs_option}"),
+            _ => "one slot per core".to_owned(),
         };
         let allocation_note = match &host.reach {
             ConnectionMethod::Slurm(node) => {
@@ -56,7 +56,7 @@ pub(super) fn print_hosts(batch: &Batch) {
                     printable(&String::from_utf8_lossy(&shell::join_quoted(&slurm_args)))
                 )
             }
-            _ if host.pod().is_some() => ", a Kubernetes pod that is created on demand".to_owned(),
+            ConnectionMethod::Kubernetes(_) => ", a Kubernetes pod that is created on demand".to_owned(),
             _ => String::new(),
         };
         print_stderr(&format!("  {}: {slots_description}{allocation_note}", printable(&host.name)));

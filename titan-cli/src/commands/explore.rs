@@ -37,7 +37,7 @@ pub(crate) struct ExploreArgs {
     #[arg(long, help_heading = None)]
     no_open: bool,
     /// Time to wait before exiting after the last browser tab is closed
-    #[arg(long, alias = "stay", value_name = "TIME", value_parser = parse_duration, default_value = "1m")]
+    #[arg(long, value_name = "TIME", value_parser = parse_duration, default_value = "1m")]
     #[arg(help_heading = None)]
     idle_timeout: Duration,
 }
@@ -75,29 +75,4 @@ pub(super) fn announce_page(server: &WebServer, should_open_browser: bool) -> Re
         None => {}
     }
     Ok(())
-}
-
-#[cfg(test)]
-mod tests {
-    use clap::{Command, FromArgMatches};
-
-    use super::*;
-
-    fn command() -> Command {
-        ExploreArgs::augment_args(Command::new("explore"))
-    }
-
-    fn parse_idle_timeout(args: &[&str]) -> Duration {
-        let matches = command().no_binary_name(true).try_get_matches_from(args).unwrap();
-        ExploreArgs::from_arg_matches(&matches).unwrap().idle_timeout
-    }
-
-    #[test]
-    fn stay_is_hidden_alias_of_idle_timeout() {
-        assert_eq!(parse_idle_timeout(&[]), Duration::from_secs(60));
-        assert_eq!(parse_idle_timeout(&["--idle-timeout", "5s"]), Duration::from_secs(5));
-        assert_eq!(parse_idle_timeout(&["--stay", "5s"]), Duration::from_secs(5));
-        let help = command().render_long_help().to_string();
-        assert!(help.contains("--idle-timeout") && !help.contains("--stay"), "{help}");
-    }
 }

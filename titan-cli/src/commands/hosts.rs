@@ -112,11 +112,8 @@ pub(super) fn probe_and_print(
     let usable_count = results.iter().filter(|(_, result)| result.is_ok()).count();
     if as_json {
         let survey_json = survey.map(|ConnectivitySurvey { unreachable_peers, manager_host_names }| {
-            // `lacks` is the former name of `unreachable`, kept for compatibility.
-            let hosts: Vec<Value> = unreachable_peers
-                .iter()
-                .map(|(host, peers)| json!({"host": host, "unreachable": peers, "lacks": peers}))
-                .collect();
+            let hosts: Vec<Value> =
+                unreachable_peers.iter().map(|(host, peers)| json!({"host": host, "unreachable": peers})).collect();
             json!({"managers": manager_host_names, "hosts": hosts})
         });
         let hosts: Vec<Value> = results.iter().map(host_json).collect();
@@ -146,7 +143,7 @@ fn probe_each_host(cluster: &Cluster) -> Result<Vec<HostResult<HostProbe>>, CliE
         hosts_to_probe.len() - 1
     };
     let probe_indices: Vec<usize> = cluster.hosts.iter().map(&mut find_or_add_probe).collect();
-    let cluster_to_probe = Cluster { hosts: hosts_to_probe, ..cluster.clone() };
+    let cluster_to_probe = cluster.with_hosts(hosts_to_probe);
     let results = run_on_each_host(&cluster_to_probe, "hosts", |host, context| async move {
         probe_and_release(&host, &context).await
     })?;

@@ -54,7 +54,7 @@ use titan_control::client::ReplicaPlacement;
 
 use crate::exit::{self, CliError};
 use crate::host_options::HostOptions;
-use crate::options::{CommonOptions, ManagerPlacement, ReportingOptions};
+use crate::options::{CommonOptions, ReportingOptions};
 use crate::stdio::{self, print};
 use crate::{background, srun_ranks};
 
@@ -169,7 +169,7 @@ impl Cli {
         }
         // A resumed batch is always managed locally, so warn if `--managers` requests anything else.
         if let (Some(_), Some(CliCommand::Resume(args))) = (&detach_options, &self.command)
-            && let Some(ManagerPlacement::Hosts(placement)) = &args.detach.managers
+            && let Some(placement) = &args.detach.managers
             && *placement != ReplicaPlacement::Hosts(vec!["local".to_owned()])
         {
             stdio::print_stderr(&format!(

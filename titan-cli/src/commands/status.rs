@@ -390,17 +390,7 @@ fn suggested_resume_command(batch: &StoredBatch, view: &BatchView) -> Option<Str
     }
 }
 
-/// Serializes a service replica. Serde writes its address under the legacy key `at`, so the `address` key is added
-/// here.
-fn service_replica_json(replica: &ServiceReplicaProgress) -> Value {
-    let mut object = json!(replica);
-    object["address"] = json!(replica.address);
-    object
-}
-
 /// Formats the status as JSON.
-///
-/// The keys `began`, `on` and `continue_with` are former names of the keys that precede them, kept for compatibility.
 fn format_json(batch: &StoredBatch, view: &BatchView, failures: &[ListedFailure<'_>]) -> String {
     let progress = &view.progress;
     let header = batch.header.clone().unwrap_or_default();
@@ -414,7 +404,6 @@ fn format_json(batch: &StoredBatch, view: &BatchView, failures: &[ListedFailure<
             "command": header.command_line,
             "state": view.state.as_str(),
             "started": format_timestamp(header.started_at_ms),
-            "began": format_timestamp(header.started_at_ms),
             "ended": view.last_exit.map(|last_exit| format_timestamp(last_exit.at_ms)),
             "exit_code": view.last_exit.map(|last_exit| last_exit.exit_code),
             "pid": view.holder.as_ref().map(|lock_holder| lock_holder.pid),
@@ -426,7 +415,6 @@ fn format_json(batch: &StoredBatch, view: &BatchView, failures: &[ListedFailure<
             .map(|(host, _)| host)
             .collect::<Vec<_>>(),
             "manager_host": view.holder.as_ref().map(|lock_holder| &lock_holder.host),
-            "on": view.holder.as_ref().map(|lock_holder| &lock_holder.host),
             "tasks": {
                 "total": progress.total,
                 "growing": progress.is_growing,
@@ -443,13 +431,12 @@ fn format_json(batch: &StoredBatch, view: &BatchView, failures: &[ListedFailure<
             "retries": progress.retries,
             "seconds": progress.elapsed_seconds,
             "workers": progress.workers,
-            "services": progress.services.iter().map(service_replica_json).collect::<Vec<_>>(),
+            "services": progress.services,
             "waits": wait_reasons,
             "upload": progress.upload,
             "download": progress.download,
             "failures": failures.iter().map(ListedFailure::to_json).collect::<Vec<_>>(),
             "resume_command": suggested_resume_command(batch, view),
-            "continue_with": suggested_resume_command(batch, view),
             "directory": batch.path.display().to_string(),
         }),
     )

@@ -13,7 +13,7 @@ use titan_config::templates::{ShellTemplate, Template};
 use titan_engine::run::EngineOptions;
 use titan_spec::batch::job::EnvVar;
 use titan_spec::batch::{
-    Batch as BatchDefinition, FrontEnd, GpuAmount, InputSpec, Job, JobBuilder, JobValues, RunSpec, VenvSource,
+    Batch as BatchDefinition, GpuAmount, InputSpec, Job, JobBuilder, JobValues, RunSpec, VenvSource,
 };
 use titan_spec::glob::ExcludePattern;
 use titan_spec::paths::DeclaredInput;
@@ -341,7 +341,7 @@ impl Command {
             self.builder.job.run = RunSpec::Command(self.argv);
         }
         self.builder.project_dir = ProjectDir::find(Path::new("."), std::env::home_dir().as_deref());
-        Ok(self.builder.build(FrontEnd::Library)?)
+        Ok(self.builder.build()?)
     }
 
     /// Returns the value, or records the error and returns `None`.
@@ -397,12 +397,15 @@ mod tests {
     }
 
     #[test]
-    fn validation_is_lenient_and_idempotent_allows_no_speculation() {
-        // Released versions accept these questionable options, so the library must not start to reject them: a
-        // checkpoint interval without a checkpoint, absolute paths, the slot number (`{%}`) in a path, and more cores
-        // than a batch file may request.
-        let command = Command::new("x").checkpoint_interval(Duration::ZERO).output("/{%}").input("/a").cpus(5_000);
-        let job = command.idempotent().into_job().unwrap();
+    fn idempotent_allows_no_speculation() {
+        let job = Command::new("x").idempotent().into_job().unwrap();
         assert_eq!((job.rerun, job.is_idempotent), (None, true));
+    }
+
+    #[test]
+    fn options_that_the_command_line_refuses_are_refused() {
+        for command in [Command::new("x").checkpoint_interval(Duration::ZERO), Command::new("x").output("out-{%}")] {
+            assert_eq!(command.into_job().unwrap_err().kind, crate::ErrorKind::Usage);
+        }
     }
 }

@@ -11,6 +11,7 @@ use titan_platform::sync::lock;
 /// The state of a host in a running batch.
 // `computed` and `trouble` keep their names because they are part of the released API.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct HostState {
     /// The name of the host.
     pub name: String,

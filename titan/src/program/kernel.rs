@@ -15,7 +15,7 @@ use titan_spec::batch::job::{KernelRun, OutputTarget};
 use titan_spec::batch::{Batch, BatchKind};
 
 use super::Parts;
-use super::runner::{BatchRunner, empty_batch, to_error_with_legacy_kind};
+use super::runner::{BatchRunner, empty_batch};
 
 /// A computation that is built into Titan, such as `mandelbrot`.
 #[derive(Debug, Clone)]
@@ -68,13 +68,10 @@ impl Kernel {
         let batch = Batch { kind: BatchKind::Kernel, jobs: vec![self.run.into()], ..empty_batch(cluster)? };
         let (sender, receiver) = mpsc::channel();
         let on_exit = move |result| drop(sender.send(result));
-        let runner = BatchRunner::create(batch, self.batch_dir.as_deref(), EngineOptions::default())
-            .map_err(to_error_with_legacy_kind)?;
+        let runner =
+            BatchRunner::create(batch, self.batch_dir.as_deref(), EngineOptions::default()).map_err(Error::from)?;
         let _batch_thread = runner.spawn(Box::new(NoopReporter), on_exit)?;
-        receiver
-            .recv()
-            .map_err(|_| Error::local("the thread running the kernel panicked"))?
-            .map_err(to_error_with_legacy_kind)
+        receiver.recv().map_err(|_| Error::local("the thread running the kernel panicked"))?.map_err(Error::from)
     }
 
     /// Encodes the kernel's options in binary form, for use as the `params` argument of [`Parts::add`].

@@ -9,9 +9,7 @@
 //! - `hosts` tracks the state of the hosts of a running batch.
 //! - `batch` operates on a stored batch, and `error` defines the errors of those operations.
 //! - `runner` runs a batch on a thread. `warnings` collects the warnings that the command line would print.
-//! - `aliases` keeps former public names working.
 
-mod aliases;
 mod batch;
 mod batch_file;
 mod command;
@@ -30,7 +28,6 @@ use std::path::PathBuf;
 use std::process::{self, ExitCode};
 use std::sync::atomic::{AtomicBool, Ordering};
 
-pub use aliases::Done;
 pub use batch::{Batch, BatchState, BatchStatus};
 pub use batch_file::BatchFile;
 pub use command::Command;

@@ -18,7 +18,7 @@ use titan_store::shutdown::ShutdownReason;
 use titan_store::spool::Spool;
 
 use super::hosts::HostState;
-use super::runner::{BatchRunner, BatchThread, RunResult, empty_batch, to_error_with_legacy_kind};
+use super::runner::{BatchRunner, BatchThread, RunResult, empty_batch};
 
 /// Capacity of the result channel. When it is full, backpressure pauses the hosts.
 const MAX_BUFFERED_RESULTS: usize = 64;
@@ -43,6 +43,7 @@ enum PartEvent {
 
 /// The result of a finished part.
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Part {
     /// The ID that [`Parts::add`] returned for this part. It is unrelated to the `part_index` argument of that method.
     pub number: u32,
@@ -60,7 +61,7 @@ impl Parts {
         let options = EngineOptions { part_receiver: Some(part_receiver), ..EngineOptions::default() };
         let on_exit = move |result| drop(exit_sender.send(PartEvent::BatchExited(result)));
         let batch_thread = BatchRunner::create(empty_batch(cluster)?, batch_dir, options)
-            .map_err(to_error_with_legacy_kind)?
+            .map_err(Error::from)?
             .spawn(Box::new(PartReporter(event_sender)), on_exit)?;
         Ok(Self { batch_thread, part_sender, events: Mutex::new(events) })
     }
@@ -88,7 +89,7 @@ impl Parts {
     pub fn next(&self) -> Result<Option<Part>, Error> {
         match lock(&self.events).recv() {
             Ok(PartEvent::PartFinished(part)) => Ok(Some(part)),
-            Ok(PartEvent::BatchExited(result)) => result.map(|_| None).map_err(to_error_with_legacy_kind),
+            Ok(PartEvent::BatchExited(result)) => result.map(|_| None).map_err(Error::from),
             Err(_) => Ok(None),
         }
     }

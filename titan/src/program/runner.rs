@@ -138,19 +138,6 @@ pub(super) fn run_outside_runtime<T: Send>(f: impl FnOnce() -> T + Send) -> T {
     thread::scope(|scope| scope.spawn(f).join()).unwrap_or_else(|panic| std::panic::resume_unwind(panic))
 }
 
-/// Converts `error` to an [`Error`] with the kind that released versions report for it.
-///
-/// Used by the public functions that return [`Error`] rather than [`BatchError`](crate::BatchError).
-pub(super) fn to_error_with_legacy_kind(error: LifecycleError) -> Error {
-    match error {
-        LifecycleError::Write(error) => error.into(),
-        // These two kinds differ from those of the standard conversion, but programs may depend on them.
-        LifecycleError::NoWorkers(_) => Error::local(error),
-        LifecycleError::Interrupted { .. } => Error::usage("the batch was cancelled"),
-        error => error.into(),
-    }
-}
-
 /// A handle to the thread that is running a batch.
 #[derive(Debug)]
 pub(super) struct BatchThread {

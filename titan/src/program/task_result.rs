@@ -14,6 +14,7 @@ use titan_store::spool::Spool;
 
 /// The result of a finished task, whether it succeeded or failed.
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct TaskResult {
     /// The task's input values.
     pub values: Vec<OsString>,

@@ -15,7 +15,7 @@ use titan_store::spool::Spool;
 
 use super::Value;
 use super::batch::Batch;
-use super::runner::{BatchRunner, BatchThread, RunResult, to_error_with_legacy_kind};
+use super::runner::{BatchRunner, BatchThread, RunResult};
 use super::task_result::TaskResult;
 
 /// Capacity of the result channel. When it is full, backpressure pauses the batch.
@@ -72,7 +72,7 @@ impl Tasks {
         let all_values: ValueRows = Box::new(initial_values.chain(exhaustion_notifier).chain(added_values).map(Ok));
         let reporter = Box::new(TaskResultReporter(event_sender));
         let options = EngineOptions { dynamic_values: Some(all_values), ..EngineOptions::default() };
-        let runner = BatchRunner::create(batch, batch_dir, options).map_err(to_error_with_legacy_kind)?;
+        let runner = BatchRunner::create(batch, batch_dir, options).map_err(Error::from)?;
         let batch = Batch::from_runner(&runner);
         let batch_thread =
             runner.spawn(reporter, move |result| drop(exit_sender.send(CommandBatchEvent::BatchExited(result))))?;
@@ -147,7 +147,7 @@ impl Iterator for Tasks {
                     self.has_more_initial_values = false;
                     self.value_sender = None;
                     self.is_stopping = false;
-                    return result.err().map(|error| Err(to_error_with_legacy_kind(error)));
+                    return result.err().map(|error| Err(error.into()));
                 }
             }
         }

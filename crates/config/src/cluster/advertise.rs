@@ -3,32 +3,23 @@
 
 use std::net::IpAddr;
 
-use super::Host;
+use serde::{Deserialize, Serialize};
+
 use super::destination::{Destination, DestinationError};
 use crate::ValueError;
 
-/// Key under which the address is stored in [`Host::env`]. A dedicated field would break programs that construct `Host`
-/// with a struct literal.
-pub(super) const ENV_KEY: &str = "TITAN_ADVERTISE";
 const MAX_DNS_NAME_BYTES: usize = 253;
 /// Maximum length of a DNS label, which is one dot-separated part of a name.
 const MAX_DNS_LABEL_BYTES: usize = 63;
 
 /// The address that a host advertises to the other hosts of a detached batch, such as the public side of a NAT.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
 pub struct Advertise {
     /// DNS name or IP address (IPv6 without brackets).
     pub host: String,
     /// Port to connect to. Defaults to the port that the host's daemon listens on.
     pub port: Option<u16>,
-}
-
-impl Host {
-    /// Returns the address that the host's `advertise` key specifies, if any.
-    #[doc(hidden)]
-    pub fn advertise(&self) -> Option<Advertise> {
-        Advertise::parse(self.env.get(ENV_KEY)?).ok()
-    }
 }
 
 impl Advertise {
@@ -71,7 +62,6 @@ fn is_dns_name(name: &str) -> bool {
 mod tests {
     use super::*;
     use crate::cluster::tests::{parse, parse_error};
-    use crate::cluster::{ConnectionMethod, Host};
 
     fn cluster_file(address: &str) -> String {
         format!("[[host]]\nssh = 'a'\nadvertise = '{address}'\n")
@@ -87,10 +77,7 @@ mod tests {
             ("2001:db8::1", "2001:db8::1", None),
             ("[2001:db8::1]:7070", "2001:db8::1", Some(7070)),
         ] {
-            assert_eq!(
-                parse(&cluster_file(text)).hosts[0].advertise(),
-                Some(Advertise { host: host.to_owned(), port })
-            );
+            assert_eq!(parse(&cluster_file(text)).hosts[0].advertise, Some(Advertise { host: host.to_owned(), port }));
         }
     }
 
@@ -114,16 +101,5 @@ mod tests {
     fn slurm_pool_rejects_advertise_key() {
         let error = parse_error("[[host]]\nslurm = '-p batch'\nadvertise = 'gate'\n");
         assert!(error.contains("'advertise' does not apply to Slurm hosts"), "{error}");
-    }
-
-    #[test]
-    fn address_is_serialized_only_when_set() {
-        let default_host = Host::new("a", ConnectionMethod::Local);
-        let advertising_host = parse(&cluster_file("gate:7070")).hosts.remove(0);
-        for host in [default_host, advertising_host] {
-            let json = serde_json::to_string(&host).unwrap();
-            assert_eq!(json.contains(ENV_KEY), host.advertise().is_some());
-            assert_eq!(serde_json::from_str::<Host>(&json).unwrap(), host);
-        }
     }
 }

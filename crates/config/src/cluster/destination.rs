@@ -5,10 +5,13 @@
 use std::fmt;
 use std::net::Ipv6Addr;
 
+use serde::{Deserialize, Serialize};
+
 use crate::text::shorten;
 
 /// A parsed `[USER@]HOST[:PORT]`. No component can be mistaken for an ssh option.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
 pub struct Destination {
     /// Login user name. If `None`, ssh uses its default.
     pub user: Option<String>,
@@ -20,6 +23,7 @@ pub struct Destination {
 
 /// Error returned for an invalid [`Destination`].
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
 pub enum DestinationError {
     /// The host or user is empty.
     #[error("'{text}' is missing the {part} (hint: use [USER@]HOST[:PORT])")]

@@ -16,7 +16,6 @@ use crate::toml_file::{ConfigError, ErrorCollector, SectionReader, SectionSchema
 const ROOT_SCHEMA: SectionSchema = SectionSchema {
     name: "the file",
     keys: &["host", "defaults", "scheduler", "ssh", "state"],
-    aliases: &[],
     suggestions: &[
         ("hosts", "host"),
         ("default", "defaults"),

@@ -9,7 +9,7 @@ use std::path::PathBuf;
 use titan_proto::command::SCRATCH_DIR_ENV;
 
 use super::srun_options::parse_srun_options;
-use super::{Advertise, ConnectionMethod, Host, Trust, advertise};
+use super::{Advertise, ConnectionMethod, Host, Trust};
 use crate::ValueError;
 use crate::cluster::destination::Destination;
 use crate::cluster::kubernetes::{self, Pod};
@@ -43,7 +43,6 @@ pub(super) const SCHEMA: SectionSchema = SectionSchema {
         "scratch",
         "advertise",
     ],
-    aliases: &[],
     suggestions: &[
         ("host", "ssh"),
         ("hostname", "ssh"),
@@ -89,7 +88,6 @@ pub(super) const SCHEMA: SectionSchema = SectionSchema {
 pub(super) const DEFAULTS_SCHEMA: SectionSchema = SectionSchema {
     name: "[defaults]",
     keys: &["slots", "memory", "env", "setup", "workdir", "scratch"],
-    aliases: &[],
     suggestions: SCHEMA.suggestions,
 };
 
@@ -165,14 +163,13 @@ pub(super) fn read(
     let resources = section.resource_counts("resources", 0..=MAX_RESOURCE_COUNT).unwrap_or_default();
     let gpus = super::gpus::read(section);
     let agent = section.path("agent");
-    let advertised_address = read_advertise(section);
+    let advertise = read_advertise(section);
     let explicit_name = section.parse_with("name", |name| check_name(name).map(|()| name.to_owned()));
     let pool_request = read_pool_request(section);
     let connection_method = read_connection_method(section, pool_request.as_ref())?;
     let name = match explicit_name {
         Some(name) => name,
         None if section.has_key("name") => return None,
-        None if section.has_key("kubernetes") => kubernetes::NAME.to_owned(),
         None => default_name(section, &connection_method)?,
     };
     let mut env = defaults.env.clone();
@@ -187,7 +184,7 @@ pub(super) fn read(
             Trust::reject_untrusted(section.errors(), span, &format!("setting '{key}' for the local machine"));
         }
     }
-    // A field of its own would break programs that construct `Host` with a struct literal.
+    // The agent reads this setting from its environment.
     env.extend(overrides.scratch.or_else(|| defaults.scratch.clone()).map(|dir| (SCRATCH_DIR_ENV.to_owned(), dir)));
     let mut host = Host {
         name,
@@ -196,23 +193,19 @@ pub(super) fn read(
         memory: overrides.memory.or(defaults.memory),
         resources,
         labels,
-        env: env
-            .into_iter()
-            .chain(advertised_address.map(|address| (advertise::ENV_KEY.to_owned(), address)))
-            .collect(),
+        env,
         setup,
         agent,
         workdir: overrides.workdir.or_else(|| defaults.workdir.clone()),
+        advertise,
     };
     if let Some(devices) = gpus {
         host.set_gpus(devices);
     }
     Some(match pool_request {
-        Some(PoolRequest::Slurm(srun_options, node_count)) => {
+        Some(PoolRequest::Slurm(mut srun_options, node_count)) => {
             // The `ssh` key of a Slurm pool names the login node from which the nodes are allocated.
-            if let ConnectionMethod::Ssh { destination, user, port } = host.reach.clone() {
-                host.set_login_node(&Destination { host: destination, user, port });
-            }
+            srun_options.node.login_node = host.reach.destination();
             srun_options.hosts(&host, node_count)
         }
         Some(PoolRequest::Kubernetes(pod)) => pod.hosts(&host),
@@ -242,7 +235,7 @@ fn add_user_and_port_hints(section: &mut SectionReader<'_, '_>) {
     }
 }
 
-fn read_advertise(section: &mut SectionReader<'_, '_>) -> Option<String> {
+fn read_advertise(section: &mut SectionReader<'_, '_>) -> Option<Advertise> {
     let is_pool = section.has_key("slurm") || section.has_key("kubernetes");
     if section.has_key("advertise") && is_pool && !section.has_key("ssh") {
         let span = section.key_span("advertise");
@@ -250,7 +243,7 @@ fn read_advertise(section: &mut SectionReader<'_, '_>) -> Option<String> {
         section.errors().add(span, format!("'advertise' does not apply to {kind} hosts"), "remove this key");
         return None;
     }
-    section.parse_with("advertise", |text| Advertise::parse(text).map(|_| text.to_owned()))
+    section.parse_with("advertise", Advertise::parse)
 }
 
 /// The allocation request of a `[[host]]` table that defines a pool.
@@ -304,8 +297,7 @@ fn read_connection_method(
         }
         ["slurm" | "kubernetes"] => pool_request.map(|request| match request {
             PoolRequest::Slurm(srun_options, _) => ConnectionMethod::Slurm(srun_options.node.clone()),
-            // The empty command is a placeholder, which `Pod::hosts` replaces.
-            PoolRequest::Kubernetes(_) => ConnectionMethod::Command(Vec::new()),
+            PoolRequest::Kubernetes(pod) => ConnectionMethod::Kubernetes(pod.clone()),
         }),
         [] => {
             let span = section.span();
@@ -391,6 +383,7 @@ fn default_name(section: &mut SectionReader<'_, '_>, connection_method: &Connect
     let name = match connection_method {
         ConnectionMethod::Local | ConnectionMethod::Deputy(_) => super::LOCAL_NAME,
         ConnectionMethod::Slurm(_) => slurm::NAME,
+        ConnectionMethod::Kubernetes(_) => kubernetes::NAME,
         ConnectionMethod::Ssh { destination, .. } => destination,
         ConnectionMethod::Command(args) => args.iter().rev().find(|arg| !is_shell_or_option(arg)).or(args.last())?,
     };

@@ -8,9 +8,9 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use titan_proto::command::GPU_RESOURCE;
 
-use super::Host;
 use super::pod_settings::{parse_partial_pod, parse_pod};
 use super::slurm::DEFAULT_IDLE_TIMEOUT;
+use super::{ConnectionMethod, Host};
 use crate::as_text;
 
 /// Default pool name.
@@ -20,15 +20,19 @@ const MAX_CPUS: f64 = 10_000.0;
 
 /// The settings of a pool's pods. Unset fields fall back to the `template` manifest or to the user's kubeconfig.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
 pub struct Pod {
     /// Name of the pool.
     pub pool: String,
+    /// The container image.
     pub image: Option<String>,
+    /// The namespace in which the pods are created.
     pub namespace: Option<String>,
     /// Name of the kubeconfig context.
     pub context: Option<String>,
     /// CPU request per pod, in thousandths of a CPU.
     pub millicpus: Option<u32>,
+    /// Memory request per pod.
     pub memory_bytes: Option<u64>,
     /// Number of GPUs per pod.
     pub gpus: Option<u32>,
@@ -64,6 +68,7 @@ impl Pod {
 
     /// Like [`Pod::parse`], but does not require an image or a template. The result can be used to find existing pods,
     /// but not to create one.
+    #[doc(hidden)]
     pub fn parse_partial(text: &str) -> Result<Self, String> {
         parse_partial_pod(text).map_err(|error| error.to_string())
     }
@@ -71,7 +76,7 @@ impl Pod {
     /// Returns one host per pod, each with the settings of `base_host`. The pool is named after `base_host`.
     pub fn hosts(&self, base_host: &Host) -> Vec<Host> {
         let mut host = base_host.clone();
-        host.set_pod(&Self { pool: base_host.name.clone(), ..self.clone() });
+        host.reach = ConnectionMethod::Kubernetes(Self { pool: base_host.name.clone(), ..self.clone() });
         if let Some(gpus) = self.gpus.filter(|gpus| *gpus > 0) {
             host.resources.entry(GPU_RESOURCE.to_owned()).or_insert(gpus);
         }
@@ -80,6 +85,7 @@ impl Pod {
 }
 
 /// Parses a Kubernetes CPU quantity, such as `4`, `0.5` or `500m`, into thousandths of a CPU.
+#[doc(hidden)]
 pub fn millicpus(text: &str) -> Option<u32> {
     let (number, cpus_per_unit) = text.strip_suffix('m').map_or((text, 1.0), |number| (number, 0.001));
     let cpus = number.parse::<f64>().ok()? * cpus_per_unit;
@@ -106,7 +112,7 @@ mod tests {
         let table = "{ image = 'lab/tools:1.2', namespace = 'ml', cpus = 1.5, memory = '4GiB', gpus = 1, pods = 2 }";
         let hosts = parse_cluster(&format!("[[host]]\nkubernetes = {table}"), Trust::Named).unwrap().hosts;
         assert_eq!(hosts.iter().map(|host| &host.name).collect::<Vec<_>>(), ["kubernetes-1", "kubernetes-2"]);
-        assert_eq!((hosts[1].pod(), hosts[1].allocated_gpus()), (Some(pod), Some(1)));
+        assert_eq!((hosts[1].pod(), hosts[1].allocated_gpus()), (Some(&pod), Some(1)));
         assert!(hosts[0].task_env().keys().eq([titan_proto::command::EPHEMERAL_HOST_ENV]));
     }
 

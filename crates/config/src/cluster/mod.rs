@@ -14,7 +14,6 @@ mod file;
 mod fuzz;
 mod gpus;
 mod host;
-#[doc(hidden)]
 pub mod kubernetes;
 pub mod labels;
 mod paths;
@@ -27,6 +26,7 @@ pub mod slurm;
 pub(crate) mod srun_options;
 mod ssh;
 mod state;
+mod stored_host;
 #[cfg(test)]
 mod tests;
 
@@ -37,7 +37,6 @@ use std::path::{Path, PathBuf};
 use serde::{Deserialize, Serialize};
 use titan_fs::parent_dir;
 
-#[doc(hidden)]
 pub use advertise::Advertise;
 #[doc(hidden)]
 pub use pool::Pool;
@@ -62,6 +61,7 @@ const ASSUMED_REMOTE_CORES: u32 = 8;
 /// A validated cluster configuration with all defaults applied.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
+#[non_exhaustive]
 pub struct Cluster {
     /// The hosts, in the order they were defined. Names are unique. May be empty.
     pub hosts: Vec<Host>,
@@ -111,22 +111,10 @@ impl Cluster {
         self.hosts.iter().all(|host| host.reach == ConnectionMethod::Local)
     }
 
-    /// Alias of [`Cluster::local`].
-    #[doc(hidden)]
-    pub fn here() -> Self {
-        Self::local()
-    }
-
-    /// Alias of [`Cluster::from_hosts`].
-    #[doc(hidden)]
-    pub fn of_hosts<H: AsRef<str>>(hosts: impl IntoIterator<Item = H>) -> Result<Self, Error> {
-        Self::from_hosts(hosts)
-    }
-
-    /// Alias of [`Cluster::is_local`].
-    #[doc(hidden)]
-    pub fn is_here(&self) -> bool {
-        self.is_local()
+    /// Returns a cluster with the settings of this one and other hosts.
+    #[must_use]
+    pub fn with_hosts(&self, hosts: Vec<Host>) -> Self {
+        Self { hosts, scheduler: self.scheduler.clone(), ssh: self.ssh.clone(), state: self.state.clone() }
     }
 
     /// Returns the host with the given name.
@@ -146,10 +134,7 @@ impl Cluster {
         let mut seen: HashMap<(String, Option<u16>), &str> = HashMap::new();
         let destinations = self.hosts.iter().filter_map(|host| match &host.reach {
             ConnectionMethod::Ssh { destination, port, .. } => Some((destination.as_str(), *port)),
-            ConnectionMethod::Local
-            | ConnectionMethod::Command(_)
-            | ConnectionMethod::Slurm(_)
-            | ConnectionMethod::Deputy(_) => None,
+            _ => None,
         });
         for (destination, port) in destinations {
             let normalized_destination = destination.trim_end_matches('.').to_lowercase();
@@ -177,6 +162,8 @@ impl Cluster {
 /// A machine, container or pod that runs tasks. The local machine can be listed as several hosts, each with its own
 /// agent.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(remote = "Self")]
+#[non_exhaustive]
 pub struct Host {
     /// Name used in messages and in `--hosts`. Unique within a cluster.
     pub name: String,
@@ -200,6 +187,8 @@ pub struct Host {
     /// Working directory for tasks, as a path on the host.
     #[serde(with = "as_text")]
     pub workdir: Option<PathBuf>,
+    /// The address at which the other hosts of a detached batch connect to this one, if it cannot be detected.
+    pub advertise: Option<Advertise>,
 }
 
 impl Host {
@@ -216,7 +205,26 @@ impl Host {
             setup: None,
             agent: None,
             workdir: None,
+            advertise: None,
         }
+    }
+
+    /// Returns the host under another name.
+    #[must_use]
+    pub fn with_name(self, name: impl Into<String>) -> Self {
+        Self { name: name.into(), ..self }
+    }
+
+    /// Returns the host with another number of slots.
+    #[must_use]
+    pub fn with_slots(self, slots: Slots) -> Self {
+        Self { slots, ..self }
+    }
+
+    /// Returns the host for a connection that runs no task, and must work even if the working directory is gone.
+    #[doc(hidden)]
+    pub fn without_workdir(&self) -> Self {
+        Self { workdir: None, ..self.clone() }
     }
 
     /// Estimates the number of slots before the agent has reported its core count.
@@ -232,6 +240,7 @@ impl Host {
 /// How Titan reaches a host and starts its agent.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
+#[non_exhaustive]
 pub enum ConnectionMethod {
     /// Run the agent on the local machine.
     Local,
@@ -251,11 +260,17 @@ pub enum ConnectionMethod {
     /// Connect through the host daemon (the "deputy") with this ID. Used only by the manager of a detached batch, in
     /// which every host runs a daemon.
     Deputy(u16),
+    /// Create a pod through Kubernetes.
+    Kubernetes(kubernetes::Pod),
 }
 
-/// Former name of [`ConnectionMethod`].
-#[doc(hidden)]
-pub use ConnectionMethod as Reach;
+impl ConnectionMethod {
+    /// Returns the destination of an ssh connection, and `None` for any other method.
+    pub fn destination(&self) -> Option<Destination> {
+        let Self::Ssh { destination, user, port } = self else { return None };
+        Some(Destination { host: destination.clone(), user: user.clone(), port: *port })
+    }
+}
 
 impl From<Destination> for ConnectionMethod {
     fn from(destination: Destination) -> Self {
@@ -265,6 +280,7 @@ impl From<Destination> for ConnectionMethod {
 
 /// Trust level of a cluster file. It depends on how the file was selected and determines which keys are allowed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum Trust {
     /// Trusted: the user named the file explicitly, or it is in the user's config directory. All keys are allowed.
     Named,

@@ -23,8 +23,8 @@ impl Cluster {
             *path = anchor.resolve(path);
         }
         for host in &mut self.hosts {
-            if let Some(pod) = host.pod() {
-                host.set_pod(&Pod { template: pod.template.as_ref().map(|path| anchor.resolve(path)), ..pod });
+            if let ConnectionMethod::Kubernetes(Pod { template: Some(path), .. }) = &mut host.reach {
+                *path = anchor.resolve(path);
             }
         }
         for host in self.hosts.iter_mut().filter(|host| host.reach == ConnectionMethod::Local) {

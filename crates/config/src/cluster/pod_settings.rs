@@ -16,7 +16,6 @@ const MAX_GPUS_PER_POD: u32 = 1_000;
 pub(super) const SCHEMA: SectionSchema = SectionSchema {
     name: "'kubernetes'",
     keys: &["image", "namespace", "context", "cpus", "memory", "gpus", "pods", "template"],
-    aliases: &[],
     suggestions: &[
         ("cpu", "cpus"),
         ("cores", "cpus"),

@@ -1,20 +1,12 @@
 //! Pools: groups of hosts that Slurm or Kubernetes allocates on demand.
-//!
-//! A Slurm pool's login node and a Kubernetes pool's pod settings are stored in [`Host::env`] for backward
-//! compatibility. A new field in `Host`, or a new variant of [`ConnectionMethod`], would break programs that
-//! construct or match these types.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use titan_proto::command::EPHEMERAL_HOST_ENV;
 
-use super::destination::Destination;
 use super::kubernetes::Pod;
 use super::{ConnectionMethod, Host};
-
-const LOGIN_NODE_ENV_KEY: &str = "TITAN_POOL_LOGIN_NODE";
-const POD_ENV_KEY: &str = "TITAN_POOL_POD";
 
 /// The pool that a host belongs to.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -34,7 +26,7 @@ impl Host {
                 // A request that names a node refers to an existing allocation, which Titan does not release.
                 Some(Pool { name: request.pool.clone(), idle: request.node.is_none().then_some(request.idle) })
             }
-            _ => self.pod().map(|pod| Pool { name: pod.pool, idle: Some(pod.idle) }),
+            _ => self.pod().map(|pod| Pool { name: pod.pool.clone(), idle: Some(pod.idle) }),
         }
     }
 
@@ -42,20 +34,13 @@ impl Host {
     /// pool.
     pub fn login_node(&self) -> Option<Self> {
         let ConnectionMethod::Slurm(request) = &self.reach else { return None };
-        let connection_method = Destination::parse(self.env.get(LOGIN_NODE_ENV_KEY)?).ok()?.into();
-        Some(Self {
-            name: request.pool.clone(),
-            reach: connection_method,
-            env: self.task_env(),
-            workdir: None,
-            ..self.clone()
-        })
+        let reach = request.login_node.clone()?.into();
+        Some(Self { name: request.pool.clone(), reach, ..self.without_workdir() })
     }
 
     /// Returns the settings of this host's Kubernetes pod, or `None` if the host is not part of a Kubernetes pool.
-    pub fn pod(&self) -> Option<Pod> {
-        let ConnectionMethod::Command(_) = &self.reach else { return None };
-        serde_json::from_str(self.env.get(POD_ENV_KEY)?).ok()
+    pub fn pod(&self) -> Option<&Pod> {
+        if let ConnectionMethod::Kubernetes(pod) = &self.reach { Some(pod) } else { None }
     }
 
     /// Returns the number of cores that Titan requests from Slurm or Kubernetes, or `None` if the number is unknown.
@@ -73,25 +58,13 @@ impl Host {
         self.pod()?.memory_bytes.filter(|bytes| *bytes > 0)
     }
 
-    /// Returns the environment variables for tasks, which exclude the entries that store pool settings.
+    /// Returns the environment variables of the host's agent and tasks.
     pub fn task_env(&self) -> BTreeMap<String, String> {
         let mut env = self.env.clone();
-        env.retain(|name, _| name != LOGIN_NODE_ENV_KEY && name != POD_ENV_KEY);
-        if self.env.contains_key(POD_ENV_KEY) {
+        if self.pod().is_some() {
             env.insert(EPHEMERAL_HOST_ENV.to_owned(), "1".to_owned());
         }
         env
-    }
-
-    pub(super) fn set_login_node(&mut self, destination: &Destination) {
-        self.env.insert(LOGIN_NODE_ENV_KEY.to_owned(), destination.to_string());
-    }
-
-    /// Turns this host into a Kubernetes pod with the given settings.
-    pub(super) fn set_pod(&mut self, pod: &Pod) {
-        self.reach = ConnectionMethod::Command(vec!["kubectl".to_owned()]);
-        self.env
-            .insert(POD_ENV_KEY.to_owned(), serde_json::to_string(pod).expect("pod settings are always serializable"));
     }
 
     /// Returns `count` copies of this host. If there are several, they are named `NAME-1`, `NAME-2` and so on.

@@ -30,7 +30,6 @@ pub(super) const SCHEMA: SectionSchema = SectionSchema {
         "ports",
         "inhibit_sleep",
     ],
-    aliases: &[],
     suggestions: &[("interval", "tick"), ("heartbeat_interval", "heartbeat"), ("timeout", "unhealthy_after")],
 };
 
@@ -44,6 +43,7 @@ const MAX_COUNT: u32 = 1_000_000;
 /// Each host runs an agent. An agent that is connected to the manager is called a worker.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
+#[non_exhaustive]
 pub struct Scheduler {
     /// Scheduling policy that selects the worker for a task.
     pub policy: PolicyKind,
@@ -230,11 +230,19 @@ pub(super) fn read_sleep_policy(section: &mut SectionReader<'_, '_>) -> SleepPol
 /// An inclusive range of TCP ports.
 #[doc(hidden)]
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
 pub struct Ports {
     /// The lowest port.
     pub first: u16,
     /// The highest port.
     pub last: u16,
+}
+
+impl Ports {
+    /// Returns the range from `first` to `last`, inclusive.
+    pub fn new(first: u16, last: u16) -> Self {
+        Self { first, last }
+    }
 }
 
 /// Parses a port, or a range such as `7000-7010`.

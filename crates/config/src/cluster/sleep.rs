@@ -1,7 +1,6 @@
 //! The settings that protect a batch from a sleep of the machine that manages it.
 //!
-//! They come from the `[scheduler]` table, but are not fields of [`Scheduler`]: programs construct that type, so it
-//! cannot gain fields.
+//! They come from the `[scheduler]` table, but are not fields of [`Scheduler`], because they depend on the front end too.
 
 use std::time::Duration;
 

@@ -6,15 +6,13 @@ use serde::{Deserialize, Serialize};
 
 /// Maximum number of slots per host.
 pub const MAX_SLOTS: u32 = titan_proto::message::MAX_SLOTS;
-/// Former name of [`MAX_SLOTS`].
-#[doc(hidden)]
-pub use MAX_SLOTS as MOST_SLOTS;
 
 /// A value of the `-j` option: the number of slots, either absolute or relative to the host's core count.
 ///
 /// As in `make -j`, "jobs" means concurrent tasks. This type is unrelated to the jobs of a batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
+#[non_exhaustive]
 pub enum Jobs {
     /// `N`: exactly N slots, regardless of the core count.
     Count(u32),
@@ -77,6 +75,7 @@ impl fmt::Display for Jobs {
 /// The configured slots of a host, before its agent has reported the core count.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
+#[non_exhaustive]
 pub enum Slots {
     /// One slot per usable core.
     #[default]

@@ -6,6 +6,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use titan_proto::command::GPU_RESOURCE;
 
+use super::destination::Destination;
 use super::srun_options::{listed_nodes, parse_gpu_request, parse_srun_options};
 use super::{ConnectionMethod, Host};
 use crate::units::parse_duration;
@@ -17,18 +18,9 @@ pub const MAX_NODES: u32 = 1_000;
 /// Default idle timeout after which a node is released.
 pub const DEFAULT_IDLE_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Former name of [`AllocationRequest`].
-#[doc(hidden)]
-pub use AllocationRequest as Asked;
-/// Former name of [`DEFAULT_IDLE_TIMEOUT`].
-#[doc(hidden)]
-pub use DEFAULT_IDLE_TIMEOUT as IDLE;
-/// Former name of [`MAX_NODES`].
-#[doc(hidden)]
-pub use MAX_NODES as MOST_NODES;
-
 /// The Slurm allocation request for one node of a pool.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
 pub struct SlurmNode {
     /// Name of the pool.
     pub pool: String,
@@ -43,10 +35,13 @@ pub struct SlurmNode {
     /// Name of the node to use, if Titan itself runs inside a Slurm allocation that contains this node. If set, no new
     /// allocation is requested.
     pub node: Option<String>,
+    /// The ssh login node from which the node is allocated, or `None` to allocate it from the local machine.
+    pub login_node: Option<Destination>,
 }
 
 /// The resources to request from Slurm: the parsed `srun` options of a pool.
 #[derive(Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct AllocationRequest {
     /// The allocation request for each node.
     pub node: SlurmNode,

@@ -60,6 +60,7 @@ pub fn parse_srun_options(text: &str) -> Result<AllocationRequest, SrunError> {
         idle: slurm::DEFAULT_IDLE_TIMEOUT,
         cores: None,
         node: None,
+        login_node: None,
     };
     let mut options = AllocationRequest { node, nodes: None, resources: BTreeMap::new() };
     let mut args = args.into_iter().peekable();

@@ -27,7 +27,6 @@ pub(super) const SCHEMA: SectionSchema = SectionSchema {
         "compression",
         "jump_hosts",
     ],
-    aliases: &[],
     suggestions: &[
         ("timeout", "connect_timeout"),
         ("identity", "keyfile"),
@@ -49,6 +48,7 @@ const MAX_CONCURRENT_LOGINS: u32 = 1_000;
 /// Settings for ssh: the `[ssh]` table. Fields that are `None` fall back to the user's ssh config.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
+#[non_exhaustive]
 pub struct SshOptions {
     /// Whether Titan or the user opens the connections.
     pub control: Control,
@@ -101,6 +101,7 @@ impl Default for SshOptions {
 /// Who controls the ssh connections: Titan or the user.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
+#[non_exhaustive]
 pub enum Control {
     /// Titan opens its own connection to each host.
     Own,

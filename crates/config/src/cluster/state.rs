@@ -10,13 +10,13 @@ use crate::toml_file::{SectionReader, SectionSchema};
 pub(super) const SCHEMA: SectionSchema = SectionSchema {
     name: "[state]",
     keys: &["keep"],
-    aliases: &[],
     suggestions: &[("keep_for", "keep"), ("ttl", "keep"), ("days", "keep")],
 };
 
 /// Retention settings for finished batches: the `[state]` table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
+#[non_exhaustive]
 pub struct StateOptions {
     /// Retention period for COMPLETED batches.
     pub keep: Duration,

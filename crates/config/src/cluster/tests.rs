@@ -21,15 +21,6 @@ fn empty_file_yields_defaults() {
 }
 
 #[test]
-fn backward_compatible_aliases_match_their_methods() {
-    let local = Cluster::local();
-    let remote = Cluster::from_hosts(["ann@a:22", "b"]).unwrap();
-    assert_eq!(Cluster::here(), local);
-    assert_eq!(Cluster::of_hosts(["ann@a:22", "b"]).unwrap(), remote);
-    assert!(local.is_local() && local.is_here() && !remote.is_local() && !remote.is_here());
-}
-
-#[test]
 fn host_names_default_from_connection_method() {
     let cluster = parse(
         "[[host]]\nssh = 'ann@render1:2222'\n[[host]]\nlocal = true\n[[host]]\ncommand = ['docker', 'exec', '-i', 'c1']\n\

@@ -1,8 +1,10 @@
 //! The placeholders that `titan map --plus` enables. Each one transforms a task's input value, and most are modeled on
 //! shell parameter expansion.
 
-use regex_lite::{Captures, NoExpand, Regex};
+use regex::bytes::{Captures, NoExpand};
 use serde::{Deserialize, Serialize};
+
+use crate::value_regex::{PatternError, ValueRegex};
 
 /// A transformation that a placeholder applies to a value.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -10,13 +12,13 @@ use serde::{Deserialize, Serialize};
 pub enum ValueEdit {
     /// Yields the first capture group of the regex, or the unchanged value if the regex does not match.
     #[serde(rename = "keep")]
-    ExtractOrKeep(String),
+    ExtractOrKeep(ValueRegex),
     /// Yields the first capture group of the regex, or an empty string if the regex does not match.
-    Extract(String),
+    Extract(ValueRegex),
     /// Replaces the first match of `regex` with the literal `text`, or every match if `is_global` is set.
-    Replace { regex: String, text: String, is_global: bool },
+    Replace { regex: ValueRegex, text: String, is_global: bool },
     /// Converts every match of `regex` to uppercase if `is_upper` is set, and otherwise to lowercase.
-    ChangeCase { regex: String, is_upper: bool },
+    ChangeCase { regex: ValueRegex, is_upper: bool },
     /// Yields `length` characters from the zero-based index `start`, or all remaining characters if `length` is `None`.
     Substring { start: usize, length: Option<usize> },
     /// Substitutes this text if the value is empty.
@@ -26,14 +28,8 @@ pub enum ValueEdit {
 impl ValueEdit {
     /// Parses the operation in a placeholder, such as the `:-x` in `{1:-x}`. Returns `None` if `text` is not an edit,
     /// and an error if its regular expression is invalid.
-    pub fn parse(text: &str) -> Option<Result<Self, regex_lite::Error>> {
-        let edit = Self::parse_path_edit(text).or_else(|| Self::parse_parameter_expansion(text))?;
-        Some(match &edit {
-            Self::ExtractOrKeep(regex) | Self::Replace { regex, .. } | Self::ChangeCase { regex, .. } => {
-                Regex::new(regex).map(|_| edit.clone())
-            }
-            Self::Extract(_) | Self::Substring { .. } | Self::Default(_) => Ok(edit),
-        })
+    pub fn parse(text: &str) -> Option<Result<Self, PatternError>> {
+        Self::parse_path_edit(text).or_else(|| Self::parse_parameter_expansion(text))
     }
 
     /// Parses an edit that treats the value as a path. Each dot, up to three, stands for one extension:
@@ -41,22 +37,26 @@ impl ValueEdit {
     /// - `+.` yields the last extension.
     /// - `..` removes two extensions.
     /// - `/..` removes the directory and two extensions.
-    fn parse_path_edit(text: &str) -> Option<Self> {
+    fn parse_path_edit(text: &str) -> Option<Result<Self, PatternError>> {
         let dots = text.trim_start_matches(['+', '/']);
         let dot_count =
             Some(dots.len()).filter(|dot_count| *dot_count <= 3 && dots.bytes().all(|byte| byte == b'.'))?;
         let extensions_regex = format!(r"(?:\.[^/.]*){{{dot_count}}}");
         match (&text[..text.len() - dot_count], dot_count) {
-            ("+/", 0) => Some(Self::Extract("(?s)^(.*)/".to_owned())),
-            ("+", 1..) => Some(Self::Extract(format!(r"\.([^/.]*(?:\.[^/.]*){{{}}})$", dot_count - 1))),
-            ("", 2..) => Some(Self::ExtractOrKeep(format!("(?s)^(.*){extensions_regex}$"))),
-            ("/", 2..) => Some(Self::ExtractOrKeep(format!("(?s)^(?:.*/)?([^/]*?)(?:{extensions_regex})?$"))),
+            ("+/", 0) => Some(ValueRegex::new("(?s)^(.*)/").map(Self::Extract)),
+            ("+", 1..) => {
+                Some(ValueRegex::new(&format!(r"\.([^/.]*(?:\.[^/.]*){{{}}})$", dot_count - 1)).map(Self::Extract))
+            }
+            ("", 2..) => Some(ValueRegex::new(&format!("(?s)^(.*){extensions_regex}$")).map(Self::ExtractOrKeep)),
+            ("/", 2..) => Some(
+                ValueRegex::new(&format!("(?s)^(?:.*/)?([^/]*?)(?:{extensions_regex})?$")).map(Self::ExtractOrKeep),
+            ),
             _ => None,
         }
     }
 
     /// Parses an edit in the syntax of shell parameter expansion, such as `:-default` or `%suffix`.
-    fn parse_parameter_expansion(text: &str) -> Option<Self> {
+    fn parse_parameter_expansion(text: &str) -> Option<Result<Self, PatternError>> {
         const OPERATORS: [&str; 14] = [":-", ":", "##", "#", "%%", "%", "//", "/#", "/%", "/", "^^", "^", ",,", ","];
         let (operator, operand) =
             OPERATORS.iter().find_map(|operator| Some((*operator, text.strip_prefix(operator)?)))?;
@@ -65,66 +65,67 @@ impl ValueEdit {
         }
         let parse_replacement = |start_anchor: &str, end_anchor: &str| {
             let (regex, text) = operand.split_once('/').filter(|(regex, _)| !regex.is_empty())?;
-            let regex = format!("{start_anchor}(?:{regex}){end_anchor}");
-            Some(Self::Replace { regex, text: text.to_owned(), is_global: operator == "//" })
+            let regex = ValueRegex::new(&format!("{start_anchor}(?:{regex}){end_anchor}"));
+            Some(regex.map(|regex| Self::Replace { regex, text: text.to_owned(), is_global: operator == "//" }))
         };
         match operator {
-            ":-" => Some(Self::Default(operand.to_owned())),
-            ":" => Some(match operand.split_once(':') {
+            ":-" => Some(Ok(Self::Default(operand.to_owned()))),
+            ":" => Some(Ok(match operand.split_once(':') {
                 Some((start, length)) => {
                     Self::Substring { start: start.parse().ok()?, length: Some(length.parse().ok()?) }
                 }
                 None => Self::Substring { start: operand.parse().ok()?, length: None },
-            }),
+            })),
             "#" | "##" => {
                 // `#` removes the shortest matching prefix, so it sets the regex flag `U` (ungreedy).
                 let regex = format!("^(?{}:{operand})", if operator == "#" { "U" } else { "" });
-                Some(Self::Replace { regex, text: String::new(), is_global: false })
+                Some(ValueRegex::new(&regex).map(|regex| Self::Replace {
+                    regex,
+                    text: String::new(),
+                    is_global: false,
+                }))
             }
-            "%" => Some(Self::ExtractOrKeep(format!("^((?s).*)(?:{operand})$"))),
-            "%%" => Some(Self::ExtractOrKeep(format!("^((?s).*?)(?:{operand})$"))),
+            "%" => Some(ValueRegex::new(&format!("^((?s).*)(?:{operand})$")).map(Self::ExtractOrKeep)),
+            "%%" => Some(ValueRegex::new(&format!("^((?s).*?)(?:{operand})$")).map(Self::ExtractOrKeep)),
             "/" | "//" => parse_replacement("", ""),
             "/#" => parse_replacement("^", ""),
             "/%" => parse_replacement("", "$"),
             _ => {
                 // `^` and `,` change the case only at the start of the value, and `^^` and `,,` change it everywhere.
                 let anchor = if operator.len() == 1 { "^" } else { "" };
-                Some(Self::ChangeCase { regex: format!("{anchor}(?:{operand})"), is_upper: operator.starts_with('^') })
+                let regex = ValueRegex::new(&format!("{anchor}(?:{operand})"));
+                Some(regex.map(|regex| Self::ChangeCase { regex, is_upper: operator.starts_with('^') }))
             }
         }
     }
 
     pub(super) fn apply(&self, value: &[u8]) -> Vec<u8> {
-        if let Ok(text) = std::str::from_utf8(value) {
-            return self.apply_to_text(text).unwrap_or_else(|| text.to_owned()).into_bytes();
-        }
-        // Decode a non-UTF-8 value as Latin-1, so that its bytes survive the round trip.
-        let text: String = value.iter().copied().map(char::from).collect();
-        let encode_latin1 =
-            |character: char| u8::try_from(character).map_or_else(|_| character.to_string().into(), |byte| vec![byte]);
-        self.apply_to_text(&text).unwrap_or(text).chars().flat_map(encode_latin1).collect()
-    }
-
-    /// Returns the edited value, or `None` if the value should be left unchanged.
-    fn apply_to_text(&self, value: &str) -> Option<String> {
-        let first_capture = |regex: &str| Some(Regex::new(regex).ok()?.captures(value)?.get(1)?.as_str().to_owned());
+        let first_capture = |regex: &ValueRegex| Some(regex.for_value(value).captures(value)?.get(1)?.as_bytes());
         match self {
-            Self::ExtractOrKeep(regex) => first_capture(regex),
-            Self::Extract(regex) => Some(first_capture(regex).unwrap_or_default()),
+            Self::ExtractOrKeep(regex) => first_capture(regex).unwrap_or(value).to_vec(),
+            Self::Extract(regex) => first_capture(regex).unwrap_or_default().to_vec(),
             Self::Replace { regex, text, is_global } => {
                 // A limit of 0 makes `replacen` replace every match.
-                Some(Regex::new(regex).ok()?.replacen(value, usize::from(!is_global), NoExpand(text)).into_owned())
+                regex.for_value(value).replacen(value, usize::from(!is_global), NoExpand(text.as_bytes())).into_owned()
             }
             Self::ChangeCase { regex, is_upper } => {
+                let change = if *is_upper { str::to_uppercase } else { str::to_lowercase };
                 let change_case = |captures: &Captures<'_>| {
-                    if *is_upper { captures[0].to_uppercase() } else { captures[0].to_lowercase() }
+                    let chunks = captures[0].utf8_chunks();
+                    chunks
+                        .flat_map(|chunk| [change(chunk.valid()).as_bytes(), chunk.invalid()].concat())
+                        .collect::<Vec<_>>()
                 };
-                Some(Regex::new(regex).ok()?.replace_all(value, change_case).into_owned())
+                regex.for_value(value).replace_all(value, change_case).into_owned()
             }
             Self::Substring { start, length } => {
-                Some(value.chars().skip(*start).take(length.unwrap_or(usize::MAX)).collect())
+                let length = length.unwrap_or(usize::MAX);
+                match str::from_utf8(value) {
+                    Ok(text) => text.chars().skip(*start).take(length).collect::<String>().into_bytes(),
+                    Err(_) => value.iter().copied().skip(*start).take(length).collect(),
+                }
             }
-            Self::Default(text) => value.is_empty().then(|| text.clone()),
+            Self::Default(text) => if value.is_empty() { text.as_bytes() } else { value }.to_vec(),
         }
     }
 }
@@ -158,7 +159,11 @@ mod tests {
 
     #[test]
     fn non_utf8_bytes_are_preserved() {
-        assert_eq!(ValueEdit::parse("..").unwrap().unwrap().apply(b"\xe4.tar.gz"), b"\xe4");
+        let apply = |edit| ValueEdit::parse(edit).unwrap().unwrap().apply(b"\xe4\xff.tar.gz");
+        assert_eq!(apply(".."), b"\xe4\xff");
+        assert_eq!(apply("^^."), b"\xe4\xff.TAR.GZ");
+        assert_eq!(apply("/tar/é"), b"\xe4\xff.\xc3\xa9.gz");
+        assert_eq!(apply(":1:2"), b"\xff.");
     }
 
     #[test]

@@ -11,6 +11,7 @@ mod scanner;
 pub mod words;
 
 use serde::{Deserialize, Serialize};
+use titan_proto::shell::{escape_single_quotes, is_safe_unquoted, quote_bytes};
 
 pub use interpreter::Interpreter;
 pub use messages::{quote_for_message, quote_path_for_message};
@@ -42,12 +43,6 @@ pub struct QuoteError {
     pub reason: &'static str,
 }
 
-/// Words that the shell treats as keywords at the start of a command.
-const RESERVED_WORDS: [&str; 17] = [
-    "select", "coproc", "if", "then", "else", "elif", "fi", "do", "done", "case", "esac", "while", "until", "for",
-    "in", "function", "time",
-];
-
 /// Quotes values for `context`. They become separate words in [`QuoteContext::Word`], and are otherwise joined by
 /// spaces.
 pub fn quote(values: &[Vec<u8>], context: QuoteContext) -> Vec<u8> {
@@ -64,19 +59,6 @@ pub fn quote(values: &[Vec<u8>], context: QuoteContext) -> Vec<u8> {
     }
 }
 
-fn single_quote(value: &[u8]) -> Vec<u8> {
-    [b"'", &escape_single_quotes(value)[..], b"'"].concat()
-}
-
-fn escape_single_quotes(value: &[u8]) -> Vec<u8> {
-    value.iter().flat_map(|byte| if *byte == b'\'' { b"'\\''".to_vec() } else { vec![*byte] }).collect()
-}
-
-fn is_safe_unquoted(word: &[u8]) -> bool {
-    let is_safe = |byte: &u8| byte.is_ascii_alphanumeric() || b"_./-+,:@%".contains(byte);
-    !word.is_empty() && word.iter().all(is_safe) && !RESERVED_WORDS.iter().any(|reserved| reserved.as_bytes() == word)
-}
-
 /// Quotes and joins arguments into a command line that can be pasted into a shell.
 pub fn join_quoted(args: &[Vec<u8>]) -> Vec<u8> {
     args.iter().map(|arg| quote_word(arg)).collect::<Vec<_>>().join(&b' ')
@@ -89,7 +71,7 @@ pub fn join_quoted(args: &[Vec<u8>]) -> Vec<u8> {
 fn quote_word(word: &[u8]) -> Vec<u8> {
     match word {
         _ if is_safe_unquoted(word) => word.to_vec(),
-        [.., b'\n'] => single_quote(word),
+        [.., b'\n'] => quote_bytes(word),
         _ if word.contains(&b'\n') => {
             let escaped = word.iter().flat_map(|byte| match byte {
                 b'\n' => b"\\n".to_vec(),
@@ -97,9 +79,9 @@ fn quote_word(word: &[u8]) -> Vec<u8> {
                 other => vec![*other],
             });
             let escaped: Vec<u8> = escaped.collect();
-            [b"\"$(printf %b ", &single_quote(&escaped)[..], b")\""].concat()
+            [b"\"$(printf %b ", &quote_bytes(&escaped)[..], b")\""].concat()
         }
-        _ => single_quote(word),
+        _ => quote_bytes(word),
     }
 }
 

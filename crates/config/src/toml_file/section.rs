@@ -12,7 +12,7 @@ use std::time::Duration;
 use toml::Spanned;
 use toml::de::{DeTable, DeValue};
 
-use super::error::{ErrorCollector, SpannedError};
+use super::error::ErrorCollector;
 use super::scalar::{integer_value, scalar_text};
 use crate::ValueError;
 use crate::suggest::closest_match;
@@ -28,28 +28,19 @@ pub struct SectionSchema {
     /// Name of the table in error messages, such as `[[host]]`.
     pub name: &'static str,
     pub keys: &'static [&'static str],
-    /// Pairs of an old key name and its canonical name in `keys`. Both are accepted, but only canonical names are
-    /// listed and suggested. The methods of [`SectionReader`] take the canonical name and match either spelling.
-    pub aliases: &'static [(&'static str, &'static str)],
     /// Pairs of a common wrong key and the key to suggest instead. A suggestion that contains a space is not a key but
     /// a complete hint, which is shown verbatim.
     pub suggestions: &'static [(&'static str, &'static str)],
 }
 
 impl SectionSchema {
-    /// Returns the canonical name if `key` is an alias, and `key` itself otherwise.
-    fn canonical_key<'k>(&self, key: &'k str) -> &'k str {
-        self.aliases.iter().find(|(alias, _)| *alias == key).map_or(key, |(_, canonical)| *canonical)
-    }
-
     fn unknown_key_hint(&self, key: &str) -> String {
         // Tables can share a list of suggestions, so a suggested key may not be valid in this table.
         let is_applicable = |suggestion: &&str| suggestion.contains(' ') || self.keys.contains(suggestion);
         let suggestion =
             self.suggestions.iter().find(|(wrong_key, _)| *wrong_key == key).map(|(_, suggestion)| *suggestion);
         let suggestion = suggestion.filter(is_applicable);
-        let valid_keys = self.keys.iter().copied().chain(self.aliases.iter().map(|(alias, _)| *alias));
-        match suggestion.or_else(|| closest_match(key, valid_keys).map(|similar_key| self.canonical_key(similar_key))) {
+        match suggestion.or_else(|| closest_match(key, self.keys.iter().copied())) {
             Some(hint) if hint.contains(' ') => hint.to_owned(),
             Some(suggested_key) => format!("did you mean '{suggested_key}'?"),
             None => format!("expected one of {}", self.keys.join(", ")),
@@ -61,7 +52,6 @@ impl SectionSchema {
 pub struct SectionReader<'t, 'e> {
     /// Name of the table in error messages.
     name: &'static str,
-    aliases: &'static [(&'static str, &'static str)],
     table: &'t DeTable<'t>,
     span: Range<usize>,
     errors: &'e mut ErrorCollector,
@@ -89,33 +79,11 @@ impl<'t, 'e> SectionReader<'t, 'e> {
     }
 
     fn new(schema: &SectionSchema, table: &'t DeTable<'t>, span: Range<usize>, errors: &'e mut ErrorCollector) -> Self {
-        for key in table.keys().filter(|key| !schema.keys.contains(&schema.canonical_key(key.get_ref()))) {
+        for key in table.keys().filter(|key| !schema.keys.contains(&key.get_ref().as_ref())) {
             let message = format!("unknown key '{}' in {}", shorten(key.get_ref()), schema.name);
             errors.add(key.span(), message, schema.unknown_key_hint(key.get_ref()));
         }
-        for (alias, canonical) in schema.aliases {
-            if let (Some((alias_key, _)), Some((key, _))) =
-                (table.get_key_value(*alias), table.get_key_value(*canonical))
-            {
-                errors.push(SpannedError {
-                    span: alias_key.span(),
-                    message: format!("both '{canonical}' and its alias '{alias}' are set in {}", schema.name),
-                    hint: format!("remove '{alias}'"),
-                    related: Some((key.span(), "the other key is")),
-                });
-            }
-        }
-        Self { name: schema.name, aliases: schema.aliases, table, span, errors }
-    }
-
-    /// Returns the alias of `key` if the table contains only the alias, and `key` itself otherwise.
-    fn key_as_written<'k>(&self, key: &'k str) -> &'k str {
-        let used_alias =
-            self.aliases.iter().find(|(alias, canonical)| *canonical == key && self.table.contains_key(*alias));
-        match used_alias {
-            Some((alias, _)) if !self.table.contains_key(key) => alias,
-            _ => key,
-        }
+        Self { name: schema.name, table, span, errors }
     }
 
     /// Returns the span of the table.
@@ -130,7 +98,7 @@ impl<'t, 'e> SectionReader<'t, 'e> {
 
     /// Returns the span of `key`, or the span of the table if the key is missing.
     pub fn key_span(&self, key: &str) -> Range<usize> {
-        self.table.get_key_value(self.key_as_written(key)).map_or_else(|| self.span(), |(key, _)| key.span())
+        self.table.get_key_value(key).map_or_else(|| self.span(), |(key, _)| key.span())
     }
 
     /// Returns the span of the value of `key`, or the span of the table if the key is missing.
@@ -139,7 +107,7 @@ impl<'t, 'e> SectionReader<'t, 'e> {
     }
 
     pub fn value(&self, key: &str) -> Option<&'t Spanned<DeValue<'t>>> {
-        self.table.get(self.key_as_written(key))
+        self.table.get(key)
     }
 
     /// Returns the error collector, which all tables of the file share.
@@ -194,7 +162,6 @@ impl<'t, 'e> SectionReader<'t, 'e> {
 
     /// Reads an integer that must be within `range`.
     pub fn integer(&mut self, key: &str, range: RangeInclusive<u32>) -> Option<u32> {
-        let key = self.key_as_written(key);
         let value = self.value(key)?.get_ref();
         let (min, max) = range.clone().into_inner();
         let hint = format!("expected an integer from {min} to {max}");
@@ -288,7 +255,6 @@ impl<'t, 'e> SectionReader<'t, 'e> {
         separators: &[char],
         to_text: fn(&DeValue<'_>) -> Option<String>,
     ) -> Option<Vec<Spanned<String>>> {
-        let key = self.key_as_written(key);
         let value = self.value(key)?.get_ref();
         let Some(items) = value.as_array() else {
             let message = format!("{key} in {} must be an array of strings, not {}", self.name, describe_type(value));
@@ -372,7 +338,7 @@ impl<'t, 'e> SectionReader<'t, 'e> {
     }
 
     fn invalid_value_message(&self, key: &str, text: &str, reason: &dyn Display) -> String {
-        format!("invalid value '{}' for {}: {reason}", shorten(text), self.key_as_written(key))
+        format!("invalid value '{}' for {key}: {reason}", shorten(text))
     }
 
     /// Records a type mismatch error for `key`. Always returns `None`, so that a getter can return the result.
@@ -383,7 +349,6 @@ impl<'t, 'e> SectionReader<'t, 'e> {
         actual: &DeValue<'_>,
         hint: impl Into<String>,
     ) -> Option<T> {
-        let key = self.key_as_written(key);
         let message = format!("{key} in {} must be {expected}, not {}", self.name, describe_type(actual));
         self.reject_value(key, message, hint);
         None

@@ -3,10 +3,10 @@
 //! As in GNU parallel, the separator is a regular expression. Punctuation that would be useless as a regex, such as
 //! `|`, is matched literally.
 
-use regex_lite::Regex;
-use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use serde::{Deserialize, Serialize};
 
 use crate::as_text;
+use crate::value_regex::ValueRegex;
 
 /// Separators that spreadsheets use when exporting. With these, a cell may be enclosed in double quotes.
 const SPREADSHEET_SEPARATORS: &[u8] = b",;\t|";
@@ -27,30 +27,7 @@ pub struct ColumnFormat {
 #[serde(rename_all = "snake_case")]
 enum ColumnSeparator {
     Text(#[serde(with = "as_text")] Vec<u8>),
-    Pattern(SerializableRegex),
-}
-
-/// A regex that is serialized and compared as its source text.
-#[derive(Debug, Clone)]
-struct SerializableRegex(Regex);
-
-impl PartialEq for SerializableRegex {
-    fn eq(&self, other: &Self) -> bool {
-        self.0.as_str() == other.0.as_str()
-    }
-}
-
-impl Serialize for SerializableRegex {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        self.0.as_str().serialize(serializer)
-    }
-}
-
-impl<'de> Deserialize<'de> for SerializableRegex {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        let text = String::deserialize(deserializer)?;
-        Regex::new(&text).map(Self).map_err(serde::de::Error::custom)
-    }
+    Pattern(ValueRegex),
 }
 
 /// How double quotes around cells are interpreted.
@@ -123,7 +100,7 @@ impl ColumnFormat {
     pub fn split(&self, row: &[u8]) -> Vec<Vec<u8>> {
         let mut cells = match &self.separator {
             ColumnSeparator::Text(text) => split_at_text(row, text),
-            ColumnSeparator::Pattern(regex) => split_at_regex(row, &regex.0),
+            ColumnSeparator::Pattern(regex) => regex.for_value(row).split(row).map(<[u8]>::to_vec).collect(),
         };
         if self.trims_cells {
             for cell in &mut cells {
@@ -156,16 +133,6 @@ fn split_at_text(row: &[u8], separator: &[u8]) -> Vec<Vec<u8>> {
     cells
 }
 
-fn split_at_regex(row: &[u8], regex: &Regex) -> Vec<Vec<u8>> {
-    if let Ok(text) = std::str::from_utf8(row) {
-        return regex.split(text).map(|cell| cell.as_bytes().to_vec()).collect();
-    }
-    // Decode a non-UTF-8 row as Latin-1, so that the regex can split it and its bytes survive the round trip.
-    let text: String = row.iter().map(|byte| char::from(*byte)).collect();
-    let to_bytes = |cell: &str| cell.chars().map(|character| character as u8).collect();
-    regex.split(&text).map(to_bytes).collect()
-}
-
 impl ColumnSeparator {
     fn parse(input: &[u8]) -> Result<Self, SeparatorError> {
         let Ok(text) = std::str::from_utf8(input) else { return Ok(Self::Text(input.to_vec())) };
@@ -184,17 +151,17 @@ impl ColumnSeparator {
             let message = format!("--colsep '{}' {reason}", crate::text::shorten(text));
             Err(SeparatorError { message, hint })
         };
-        let literal_hint = format!("to match the text literally, use --colsep '{}'", regex_lite::escape(text));
-        match Regex::new(text) {
+        let literal_hint = format!("to match the text literally, use --colsep '{}'", regex::escape(text));
+        match ValueRegex::new(text) {
             Err(error) => separator_error(&format!("is not a valid regular expression: {error}"), literal_hint),
-            Ok(regex) if regex.is_match("") => {
+            Ok(regex) if regex.for_value(b"").is_match(b"") => {
                 separator_error("matches the empty string", format!("use + instead of *; {literal_hint}"))
             }
-            Ok(regex) if regex.captures_len() > 1 => separator_error(
+            Ok(regex) if regex.for_value(b"").captures_len() > 1 => separator_error(
                 "contains a capture group, which would turn separators into columns",
                 format!("use (?:…) instead of (…); {literal_hint}"),
             ),
-            Ok(regex) => Ok(Self::Pattern(SerializableRegex(regex))),
+            Ok(regex) => Ok(Self::Pattern(regex)),
         }
     }
 }

@@ -2,6 +2,7 @@
 //! column.
 
 use super::RowError;
+use crate::encoding::normalize_text;
 use crate::suggest::closest_match;
 use crate::text::{pluralize, shorten};
 
@@ -20,7 +21,7 @@ pub struct TableHeader {
 
 impl TableHeader {
     pub(super) fn new(source_name: &str, line_number: u64, line: &[u8], cells: &[Vec<u8>]) -> Self {
-        let names = cells.iter().map(|name| trim_name(name).to_vec()).collect();
+        let names = cells.iter().map(|name| trim_name(name)).collect();
         let location = if line_number == 1 {
             format!("the first line of {source_name}")
         } else {
@@ -67,12 +68,12 @@ impl TableHeader {
     }
 }
 
-/// Strips a byte-order mark, surrounding whitespace and quotes from a column name.
-fn trim_name(name: &[u8]) -> &[u8] {
-    let name = name.trim_prefix("\u{feff}".as_bytes()).trim_ascii();
-    match name {
-        [b'"', inner @ .., b'"'] | [b'\'', inner @ .., b'\''] => inner.trim_ascii(),
-        _ => name,
+/// Strips surrounding whitespace and quotes from a column name. A name from the command line may have been pasted from
+/// the start of a file, so it is normalized too.
+fn trim_name(name: &[u8]) -> Vec<u8> {
+    match normalize_text(name.to_vec()).trim_ascii() {
+        [b'"', inner @ .., b'"'] | [b'\'', inner @ .., b'\''] => inner.trim_ascii().to_vec(),
+        name => name.to_vec(),
     }
 }
 

@@ -6,11 +6,11 @@
 use std::io;
 use std::ops::Range;
 
-use regex_lite::Regex;
 use serde::{Deserialize, Serialize};
 
 use super::records::{RecordFormat, RecordScanner, SkipRead};
 use super::table::find_csv_preamble;
+use crate::value_regex::ValueRegex;
 
 /// Maximum length of a header that is matched by a regular expression.
 const MAX_MATCHED_HEADER_BYTES: usize = 1 << 20;
@@ -89,8 +89,8 @@ impl HeaderRule {
     }
 }
 
-fn compile_anchored(pattern: &str) -> io::Result<Regex> {
-    Regex::new(&format!("^(?:{pattern})")).map_err(io::Error::other)
+fn compile_anchored(pattern: &str) -> io::Result<ValueRegex> {
+    ValueRegex::new(&format!("^(?:{pattern})")).map_err(io::Error::other)
 }
 
 impl SplitRules {
@@ -237,8 +237,7 @@ impl<R: SkipRead> InputChunks<R> {
             }
             HeaderRule::Matching(pattern) => {
                 let prefix = self.scanner.peek(MAX_MATCHED_HEADER_BYTES)?;
-                let text = prefix.utf8_chunks().next().map_or("", |utf8_chunk| utf8_chunk.valid());
-                let header_bytes = match compile_anchored(pattern)?.find(text) {
+                let header_bytes = match compile_anchored(pattern)?.for_value(&prefix).find(&prefix) {
                     Some(header) if header.end() < MAX_MATCHED_HEADER_BYTES => header.end(),
                     Some(_) => return Err(io::Error::other("the header exceeds the limit of 1 MiB")),
                     None if prefix.is_empty() => 0,

@@ -371,7 +371,7 @@ impl DaemonHandle {
     ) -> Result<Self, CallError> {
         let mut connection = connector.connect(&host, &daemon_name(secret, &host.name)).await?;
         let advertised_ports =
-            host.advertise().and_then(|advertise| advertise.port).map(|port| Ports { first: port, last: port });
+            host.advertise.as_ref().and_then(|advertise| advertise.port).map(|port| Ports::new(port, port));
         let listener: ListenerInfo = connection.call(&DaemonCall::Listen { ports: ports.or(advertised_ports) }).await?;
         let clock_skew_ms = i128::from(listener.now_ms) - i128::from(now_ms());
         let agent_binary_upload_bytes = connection.link.stats.sent_bytes.unwrap_or(0);
@@ -384,7 +384,7 @@ impl DaemonHandle {
     /// Returns the description of this daemon that its peers need in order to connect to it.
     pub(super) fn to_node(&self, secret: u64, certificate: &[u8]) -> DaemonNode {
         let ListenerInfo { addresses, port, .. } = &self.listener;
-        let addresses = match self.host.advertise() {
+        let addresses = match self.host.advertise.clone() {
             Some(advertise) => vec![(advertise.host, advertise.port.unwrap_or(*port))],
             None => addresses.iter().map(|address| (address.to_string(), *port)).collect(),
         };

@@ -223,7 +223,7 @@ async fn download_results(replicas: &RaftGroup, jobs: BTreeSet<JobId>, spool: Sp
         .map_err(|error| {
             let problem =
                 format!("cannot download the temporary outputs that unfinished tasks need: {}", error.problem);
-            Error { problem, ..error }.with_hint("attach again")
+            error.map_message(|_| problem).with_hint("attach again")
         })?;
     Ok(())
 }

@@ -299,10 +299,10 @@ impl BatchClient {
             return Err(error.with_hint("interrupt that process, then detach the batch"));
         }
         let response = self.request_handover_step(request).await;
-        match response.map_err(|error| Error { problem: format_error(&error.problem), ..error })? {
+        match response.map_err(|error| error.map_message(|message| format_error(&message)))? {
             Some(Ok(())) => Ok(()),
             Some(Err(rejection)) => {
-                Err(Error { problem: format_error(&rejection.message), ..rejection.into_error(&self.batch.path) })
+                Err(rejection.into_error(&self.batch.path).map_message(|message| format_error(&message)))
             }
             None => {
                 self.ensure_unfinished()?;

@@ -132,11 +132,12 @@ impl<'c> ResponseWaiter<'c> {
     /// Extends `error` to state whether the request may still take effect.
     fn add_delivery_note(&self, error: Error) -> Error {
         if !self.was_sent() {
-            return Error { problem: format!("{}; the request was withdrawn", error.problem), ..error };
+            return error.map_message(|message| message + "; the request was withdrawn");
         }
-        let message = format!("{}; the request was already sent, and may or may not take effect", error.problem);
         let hint = format!("before you repeat the command, check: {}", self.client.batch.command("logs"));
-        Error { problem: message, ..error }.with_hint(hint)
+        error
+            .map_message(|message| message + "; the request was already sent, and may or may not take effect")
+            .with_hint(hint)
     }
 }
 

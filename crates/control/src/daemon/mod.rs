@@ -202,7 +202,7 @@ impl Daemon {
         else {
             return;
         };
-        while let Err(error) = self.network.listen(Some(Ports { first: port, last: port })).await {
+        while let Err(error) = self.network.listen(Some(Ports::new(port, port))).await {
             tracing::warn!(port, %error, "cannot listen for the other daemons");
             sleep(PEER_TIMEOUT).await;
         }

@@ -71,7 +71,7 @@ impl TlsNetwork {
     }
 
     async fn start_listener(&self, ports: Option<Ports>) -> io::Result<u16> {
-        let listener = bind(ports.unwrap_or(Ports { first: 0, last: 0 })).await?;
+        let listener = bind(ports.unwrap_or(Ports::new(0, 0))).await?;
         let port = listener.local_addr()?.port();
         tokio::spawn(boxed(accept_peers(listener, Arc::clone(&self.tls), self.peer_sender.clone())));
         Ok(port)
@@ -142,7 +142,7 @@ impl DaemonNetwork for TlsNetwork {
     }
 }
 
-async fn bind(Ports { first, last }: Ports) -> io::Result<TcpListener> {
+async fn bind(Ports { first, last, .. }: Ports) -> io::Result<TcpListener> {
     let mut last_error = io::Error::from(io::ErrorKind::AddrInUse);
     for port in first..=last {
         // If IPv6 is available, its wildcard address also covers IPv4.

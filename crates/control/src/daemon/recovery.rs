@@ -11,7 +11,7 @@ use std::io::{self, Read, Seek, SeekFrom};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use titan_config::cluster::{Cluster, ConnectionMethod, Host, StateOptions};
+use titan_config::cluster::{ConnectionMethod, Host, StateOptions};
 use titan_config::paths::MIRRORED_FILES_DIR;
 use titan_manager::journal::{BootId, JournalEntry, RecoveredState};
 use titan_proto::id::{AttemptId, BatchId, TaskId};
@@ -204,14 +204,18 @@ fn relocate_batch(batch: Batch, membership: &Membership, work_dir: &Path) -> Bat
     let login_nodes_by_host = login_nodes(&batch.cluster);
     // A Slurm node keeps its `reach`, and uses the daemon of its login node. `ConnectionMethod::Deputy` connects
     // through the daemon with the given ID.
-    let relocate_host = |host: Host| match login_nodes_by_host.get(&host.name) {
-        Some(login_node) => membership.id_for_host(&login_node.name).map(|_| Host { agent: None, ..host }),
-        None => {
-            Some(Host { reach: ConnectionMethod::Deputy(membership.id_for_host(&host.name)?), agent: None, ..host })
+    let relocate_host = |mut host: Host| {
+        let login_node = login_nodes_by_host.get(&host.name);
+        let daemon_id = membership.id_for_host(&login_node.unwrap_or(&host).name)?;
+        if login_node.is_none() {
+            host.reach = ConnectionMethod::Deputy(daemon_id);
         }
+        host.agent = None;
+        Some(host)
     };
-    let hosts = batch.cluster.hosts.into_iter().filter_map(relocate_host).collect();
-    let cluster = Cluster { hosts, state: StateOptions::default(), ..batch.cluster };
+    let mut cluster = batch.cluster;
+    cluster.hosts = cluster.hosts.into_iter().filter_map(relocate_host).collect();
+    cluster.state = StateOptions::default();
     let mut jobs = batch.jobs;
     // The journal already contains all parameter values, so the original lists are not needed.
     for job in jobs.iter_mut().filter(|job| matches!(job.values, JobValues::Lists(_))) {

@@ -54,7 +54,8 @@ async fn restart_unreachable_daemons(
         daemon_hosts(&cluster).into_iter().filter(|host| matches!(host.reach, ConnectionMethod::Ssh { .. })).collect();
     // Use only the user and port. The configured keys, configuration files and jump hosts are specific to the machine
     // that started the batch.
-    let ssh = SshOptions { user: cluster.ssh.user, port: cluster.ssh.port, ..SshOptions::default() };
+    let mut ssh = SshOptions::default();
+    (ssh.user, ssh.port) = (cluster.ssh.user, cluster.ssh.port);
     let connector = DaemonConnector::new(&daemon.transport, ssh_hosts.clone(), &ssh).map_err(io::Error::other)?;
     let mut restarts = JoinSet::new();
     for id in due_peers {

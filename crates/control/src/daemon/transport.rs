@@ -74,7 +74,7 @@ impl Transport for DaemonTransport {
     ) -> Result<LaunchContext, Error> {
         // Omit the hosts so that the context has no cleanup guard. When this leader stops, a guard would release the
         // hosts' Slurm or Kubernetes allocations, which the next leader must take over.
-        let cluster_without_hosts = Cluster { hosts: Vec::new(), ..cluster.clone() };
+        let cluster_without_hosts = cluster.with_hosts(Vec::new());
         Ok(LaunchContext {
             locale: TaskLocale::inherited(),
             ..LaunchContext::new(&cluster_without_hosts, name, temp_files)?

@@ -183,7 +183,7 @@ impl<'a> PreparedBatch<'a> {
         let new_extra_supervisor = move |id: HostId, host: &Host| {
             // The shared launch context may be missing a resource that this host needs, such as a directory for SSH
             // control sockets.
-            let single_host_cluster = Cluster { hosts: vec![host.clone()], ..cluster.clone() };
+            let single_host_cluster = cluster.with_hosts(vec![host.clone()]);
             let launch_context = new_launch_context(&single_host_cluster, &format!("-{}", id.0))?;
             let context = SupervisorContext { launch_context, ..SupervisorContext::clone(&shared_context) };
             Ok::<_, Error>(new_supervisor(id, host, None, Arc::new(context)))

@@ -95,7 +95,7 @@ impl KernelArray {
             let plan = kernel_array.plan(run_index).map_err(|KernelJobError { key, error }| {
                 let number = u64::from(kernel_array.array.position(run_index)) + 1;
                 let problem = format!("job '{}', run {number}: {}", kernel_array.job_name, error.problem);
-                KernelJobError { key, error: Error { problem, ..error } }
+                KernelJobError { key, error: error.map_message(|_| problem) }
             })?;
             if run_index == 0 {
                 kernel_array.tasks_per_run = plan.task_count();
@@ -231,7 +231,7 @@ pub(super) fn find_kernel(name: &str) -> Result<&'static dyn Kernel, Error> {
 
 /// Converts a kernel's option error into a usage error.
 pub(super) fn invalid_options_error(error: kernels::OptionError) -> Error {
-    Error { remedy: error.hint.clone(), ..Error::usage(error) }
+    Error::usage(&error).with_optional_hint(error.hint)
 }
 
 impl JobTasks for KernelArray {

@@ -115,7 +115,9 @@ pub fn launcher_for(
     create_login_launcher: impl FnOnce(&Host) -> Arc<dyn Launcher>,
 ) -> Option<Arc<dyn Launcher>> {
     let ConnectionMethod::Slurm(node) = &host.reach else {
-        return host.pod().map(|pod| Arc::new(DurableLauncher::new(host, KubernetesScheduler::new(host, pod))) as _);
+        return host
+            .pod()
+            .map(|pod| Arc::new(DurableLauncher::new(host, KubernetesScheduler::new(host, pod.clone()))) as _);
     };
     Some(match host.login_node() {
         Some(login_node) => Arc::new(DurableLauncher::new(

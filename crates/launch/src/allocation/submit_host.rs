@@ -4,13 +4,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use titan_config::cluster::{ConnectionMethod, Host};
+use titan_proto::shell;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
 use crate::child::StopMode;
 use crate::gateway::{GatewayClient, GatewayProcess};
-use crate::script::shell_quote;
 use crate::ssh::options::{SSH, SshDestination};
 use crate::{HostShell, LaunchContext, LaunchError, LaunchErrorKind, Launcher, child};
 
@@ -92,7 +92,7 @@ impl SubmitHost {
         // The login shell may not be POSIX-compatible, so pipe the command to `sh`.
         format!(
             "remote() {{ printf '%s %s\\n' {} \"$*\" | {SSH} -T -o ControlMaster=no {} {SHELL}; }}; remote",
-            shell_quote(command),
+            shell::quote(command),
             shell_join(arguments)
         )
     }
@@ -100,7 +100,7 @@ impl SubmitHost {
 
 /// Quotes `arguments` and joins them into a shell command line.
 pub(super) fn shell_join<A: AsRef<str>>(arguments: impl IntoIterator<Item = A>) -> String {
-    arguments.into_iter().map(|argument| shell_quote(argument.as_ref())).collect::<Vec<_>>().join(" ")
+    arguments.into_iter().map(|argument| shell::quote(argument.as_ref())).collect::<Vec<_>>().join(" ")
 }
 
 fn local_command(context: &LaunchContext, script: &str) -> tokio::process::Command {

@@ -565,8 +565,3 @@ fn agent_starts_in_workdir_with_original_umask() {
 fn remove_agent_command_is_one_line() {
     assert!(!remove_agent_command("hash").contains('\n'));
 }
-
-#[test]
-fn shell_quote_escapes_single_quotes() {
-    assert_eq!(shell_quote("it's $HOME"), r"'it'\''s $HOME'");
-}

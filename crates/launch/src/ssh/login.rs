@@ -8,11 +8,11 @@ use std::process::Stdio;
 
 use titan_config::cluster::SshOptions;
 use titan_config::text::printable;
+use titan_proto::shell;
 
 use super::history::{LoginHistory, LoginRefusal};
 use super::keys;
 use super::options::{SSH, SshDestination, SshUserConfig};
-use crate::script::shell_quote;
 use crate::ssh_errors::{LoginFailure, RefusalCause};
 use crate::{LaunchError, child, ssh_errors};
 
@@ -85,7 +85,7 @@ impl SshLogin {
             RefusalCause::Credentials { accepts_key, accepts_password } => {
                 let locked_key = if accepts_key { keys::find_locked_key(config, &ssh_agent_keys).await } else { None };
                 if let Some(key) = &locked_key {
-                    let key = shell_quote(&printable(&key.to_string_lossy()));
+                    let key = shell::quote(&printable(&key.to_string_lossy()));
                     error.hint = Some(format!("your key is protected by a passphrase; unlock it with: ssh-add {key}"));
                 }
                 accepts_password || locked_key.is_some()
@@ -104,12 +104,11 @@ impl SshLogin {
     /// Logs in to each jump host in turn, and returns the error of the first one that fails.
     async fn probe_jump_hosts(&self) -> Option<LaunchError> {
         // The configured user, port and key apply only to the final destination, not to jump hosts.
-        let options =
-            SshOptions { user: None, port: None, keyfile: None, jump_hosts: Vec::new(), ..self.options.clone() };
+        let mut options = self.options.clone();
+        (options.user, options.port, options.keyfile) = (None, None, None);
         let jump_hosts = self.config.jump_hosts();
         for (index, jump_host) in jump_hosts.iter().enumerate() {
-            let preceding_jump_hosts = jump_hosts[..index].iter().map(|jump_host| (**jump_host).to_string()).collect();
-            let options = SshOptions { jump_hosts: preceding_jump_hosts, ..options.clone() };
+            options.jump_hosts = jump_hosts[..index].iter().map(|jump_host| (**jump_host).to_string()).collect();
             let config = jump_host.user_config(&options).await.ok()?;
             if let Some((log, stderr)) = self.probe_login("ControlMaster=no", jump_host, &config, &options).await {
                 let mut failure = ssh_errors::diagnose(&jump_host.hint_arguments(&options), &log, &stderr);

@@ -6,7 +6,7 @@ use std::ops::Deref;
 use std::path::PathBuf;
 use std::process::Stdio;
 
-use titan_config::cluster::{ConnectionMethod, Host, SshOptions, destination};
+use titan_config::cluster::{Host, SshOptions, destination};
 use titan_config::templates::shell::{quote_for_message, quote_path_for_message};
 
 use super::master;
@@ -55,10 +55,7 @@ impl Deref for SshDestination {
 impl SshDestination {
     /// Returns the destination of `host`, which must be an ssh host.
     pub fn from_host(host: &Host) -> Self {
-        let ConnectionMethod::Ssh { destination, user, port } = &host.reach else {
-            unreachable!("only hosts that are reached by ssh have an ssh launcher")
-        };
-        Self(destination::Destination { host: destination.clone(), user: user.clone(), port: *port })
+        Self(host.reach.destination().expect("only hosts that are reached by ssh have an ssh launcher"))
     }
 
     /// Formats the destination as a user would pass it to `ssh`, such as `-p 2222 me@host`.
@@ -341,14 +338,13 @@ mod tests {
     fn hint_arguments_include_ssh_settings_of_cluster_file() {
         let destination = SshDestination(destination::Destination::parse("gamma").unwrap());
         assert_eq!(destination.hint_arguments(&SshOptions::default()), "gamma");
-        let options = SshOptions {
-            user: Some("ann".to_owned()),
-            port: Some(2222),
-            keyfile: Some("my key".into()),
-            config_file: Some("config".into()),
-            jump_hosts: vec!["a".to_owned(), "b".to_owned()],
-            ..SshOptions::default()
-        };
+        let mut options = SshOptions::default();
+        options.user = Some("ann".to_owned());
+        options.port = Some(2222);
+        options.keyfile = Some("my key".into());
+        options.config_file = Some("config".into());
+        options.jump_hosts = vec!["a".to_owned(), "b".to_owned()];
+
         assert_eq!(destination.hint_arguments(&options), "-F config -i 'my key' -o ProxyJump=a,b -p 2222 ann@gamma");
     }
 
@@ -361,7 +357,7 @@ mod tests {
 
     #[test]
     fn arguments_disable_all_forwarding() {
-        let destination = SshDestination(destination::Destination { host: "a".to_owned(), user: None, port: None });
+        let destination = SshDestination(destination::Destination::parse("a").unwrap());
         let args = destination.non_interactive_arguments(&SshOptions::default());
         for option in ["ClearAllForwardings=yes", "ForwardX11=no", "ForwardAgent=no", "PermitLocalCommand=no"] {
             assert!(args.windows(2).any(|pair| pair[0] == "-o" && pair[1] == option), "{option}");

@@ -108,10 +108,7 @@ impl JobEnvironments {
             let name = if let ConnectionMethod::Slurm(node) = &host.reach { &node.pool } else { &host.name };
             match machines.iter_mut().find(|machine| machine.host.name == *name && machine.host.setup == host.setup) {
                 Some(machine) => machine.users.push(host.clone()),
-                None => machines.push(Machine {
-                    host: Host { name: name.clone(), ..storage_host(host) },
-                    users: vec![host.clone()],
-                }),
+                None => machines.push(Machine { host: storage_host(host).with_name(name), users: vec![host.clone()] }),
             }
         }
         machines
@@ -235,7 +232,7 @@ impl ConnectedMachine {
                 Err(InstallError::Local(error)) => error,
             };
             let problem = format!("cannot install the Python environment on {}: {}", host.name, error.problem);
-            return Err(Error { problem, ..error });
+            return Err(error.map_message(|_| problem));
         }
         Ok(skipped_hosts)
     }

@@ -60,8 +60,6 @@ pub enum InputError {
     UnreadableProjectRoot { path: PathBuf, source: io::Error },
     #[error("cannot read '{path}': {source} (to skip the path, add it to {IGNORE_FILE})")]
     UnreadableProjectFile { path: String, source: io::Error },
-    #[error("'{0}' is encoded in UTF-16, so its patterns have no effect: save it as UTF-8")]
-    Utf16IgnoreFile(String),
     #[error("{} has more than {MAX_FILES} files: exclude some in {IGNORE_FILE}", .0.display())]
     TooManyFiles(PathBuf),
     #[error("refusing to send files that may hold credentials: {}", format_path_list(.0))]

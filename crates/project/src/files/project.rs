@@ -17,6 +17,7 @@ use std::{fs, io};
 use ignore::Match;
 use ignore::gitignore::{Gitignore, GitignoreBuilder};
 use titan_blobs::database::is_database;
+use titan_config::encoding::decode_bom;
 use titan_fs::parent_dir;
 use titan_fs::temp_files::is_temp_file_name;
 use titan_proto::files::{CACHE_MARKER_FILES, has_glob, is_cache_or_git_name, parent_dirs};
@@ -199,18 +200,18 @@ fn list_project(
         root.ancestors().position(|ancestor| GitRepository::open(ancestor).is_some()).unwrap_or(0);
     let mut rules = IgnoreRules::default();
     for ancestor in root.ancestors().skip(1).take(levels_below_repository_root).collect::<Vec<_>>().into_iter().rev() {
-        walker.add_rules_from_directory(ancestor, &mut rules)?;
+        walker.add_rules_from_directory(ancestor, &mut rules);
     }
     let first_dir = match subdirectory {
         Some(name) => {
-            walker.add_rules_from_directory(&root, &mut rules)?;
+            walker.add_rules_from_directory(&root, &mut rules);
             root.join(name)
         }
         None => root,
     };
     let mut pending_dirs = vec![(first_dir, SyncDecision::Included, rules)];
     while let Some((directory, decision, mut rules)) = pending_dirs.pop() {
-        walker.add_rules_from_directory(&directory, &mut rules)?;
+        walker.add_rules_from_directory(&directory, &mut rules);
         let entries = fs::read_dir(&directory).and_then(Iterator::collect::<io::Result<Vec<_>>>);
         for entry in walker.none_if_not_found(&directory, entries)?.unwrap_or_default() {
             pending_dirs.extend(
@@ -242,7 +243,7 @@ impl ProjectWalker {
 
     /// Adds the ignore files of a directory to `rules`. If the directory is the top level of a repository, also reads
     /// git's index.
-    fn add_rules_from_directory(&mut self, directory: &Path, rules: &mut IgnoreRules) -> Result<(), InputError> {
+    fn add_rules_from_directory(&mut self, directory: &Path, rules: &mut IgnoreRules) {
         let mut external_ignore_files = Vec::new();
         if let Some(repository) = GitRepository::open(directory) {
             rules.git_patterns.clear();
@@ -254,10 +255,10 @@ impl ProjectWalker {
             rules.git_patterns.extend(compile_patterns(
                 directory,
                 rules.git_case,
-                self.read_ignore_file(&file)?.lines().map(translate_pattern),
+                read_ignore_file(&file).lines().map(translate_pattern),
             ));
         }
-        let patterns = self.read_ignore_file(&directory.join(IGNORE_FILE))?;
+        let patterns = read_ignore_file(&directory.join(IGNORE_FILE));
         rules.titan_patterns.extend(compile_patterns(
             directory,
             CaseSensitivity::Sensitive,
@@ -271,7 +272,6 @@ impl ProjectWalker {
                     .insert(self.task_path_of(&directory.join(path_from_bytes(ancestor))), CaseSensitivity::Sensitive);
             }
         }
-        Ok(())
     }
 
     /// Adds the repository's tracked files that lie in the project to `tracked_paths`, and their parents to
@@ -288,16 +288,6 @@ impl ProjectWalker {
             }
             self.tracked_paths.insert(path_to_bytes(&task_path), case);
         }
-    }
-
-    /// Returns the text of an ignore file without its byte order mark, or an empty string if it cannot be read. Fails
-    /// if the file is in the project and is encoded in UTF-16.
-    fn read_ignore_file(&self, file: &Path) -> Result<String, InputError> {
-        let bytes = if file.is_file() { fs::read(file).unwrap_or_default() } else { Vec::new() };
-        if matches!(bytes[..], [0xff, 0xfe, ..] | [0xfe, 0xff, ..]) && file.starts_with(&self.root) {
-            return Err(InputError::Utf16IgnoreFile(printable_path(self.task_path_of(file))));
-        }
-        Ok(String::from_utf8_lossy(&bytes).trim_start_matches('\u{feff}').to_owned())
     }
 
     /// Decides whether `path` is sent, using the precedence in the module documentation.
@@ -401,6 +391,13 @@ fn compile_patterns(
         return None;
     }
     builder.build().ok().map(Rc::new)
+}
+
+/// Returns the text of an ignore file, or an empty string if it cannot be read. Line endings are left to the caller,
+/// because the usual pattern for the `Icon` file of macOS ends in a CR.
+fn read_ignore_file(file: &Path) -> String {
+    let bytes = if file.is_file() { fs::read(file).unwrap_or_default() } else { Vec::new() };
+    String::from_utf8_lossy_owned(decode_bom(bytes))
 }
 
 #[cfg(test)]

@@ -3,7 +3,7 @@
 //!
 //! A front end parses each option with shared types and parsers, such as [`GpuAmount`], [`ExcludePattern`] and those in
 //! [`option_parsers`](crate::option_parsers), and stores the results in a [`JobBuilder`]. If the build fails, the front
-//! end reports the [`JobError`] using its own spelling of the option. [`FrontEnd`] documents how the front ends differ.
+//! end reports the [`JobError`] using its own spelling of the option.
 
 use std::str::FromStr;
 use std::time::Duration;
@@ -24,25 +24,6 @@ use crate::project_dir::ProjectDir;
 /// Maximum number of cores that a task can request.
 pub const MAX_CPUS: u32 = 4_096;
 const MAX_GPUS: f64 = 1_024.0;
-
-/// The interface through which a job was specified.
-///
-/// Validation differs slightly between front ends. Unifying it would reject or change jobs that released versions
-/// accept.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum FrontEnd {
-    /// `titan map`. Paths without placeholders are validated immediately, and no path may contain the placeholder for
-    /// the slot number. A shared input is treated as a glob only if no file has that literal name.
-    CommandLine,
-    /// A batch file. Tasks ignore the `workdir` that is configured for their host. Input and output paths are validated
-    /// later, once all jobs are known. Retries, resource counts and environment variable names have stricter limits
-    /// than on the command line.
-    BatchFile,
-    /// The library API, `titan::Command`. A checkpoint interval without a checkpoint is ignored. Cores, memory, the
-    /// timeout and environment variable names are unrestricted. An invalid path fails only the task that uses it, and a
-    /// shared input is never a glob.
-    Library,
-}
 
 /// A job's options as the user specified them, before validation. `None` means that an option was omitted.
 #[derive(Debug, Clone, Default)]
@@ -166,13 +147,15 @@ pub enum JobErrorKind {
 
 impl JobBuilder {
     /// Applies defaults and validates the job. Returns the first error, if any.
-    pub fn build(self, front_end: FrontEnd) -> Result<Job, JobError> {
-        let (job, errors) = self.build_partial(front_end);
+    pub fn build(self) -> Result<Job, JobError> {
+        let (job, mut errors) = self.build_partial();
+        validate_paths(&job, &mut |option, kind| errors.push(JobError { option, kind }));
         errors.into_iter().next().map_or(Ok(job), Err)
     }
 
-    /// Like [`Self::build`], but returns all errors, along with the valid parts of the job.
-    pub(crate) fn build_partial(self, front_end: FrontEnd) -> (Job, Vec<JobError>) {
+    /// Returns all errors, along with the valid parts of the job. Does not validate paths: those of a batch file can be
+    /// validated only once all of its jobs are known.
+    pub(crate) fn build_partial(self) -> (Job, Vec<JobError>) {
         let mut job = self.job;
         let mut errors = Vec::new();
         let mut reject = |option, kind| errors.push(JobError { option, kind });
@@ -196,7 +179,7 @@ impl JobBuilder {
         if self.exclude.is_some() && !syncs_project {
             reject(JobOption::Exclude, JobErrorKind::Requires(JobOption::Sync));
         }
-        if self.checkpoint_interval.is_some() && self.checkpoint.is_none() && front_end != FrontEnd::Library {
+        if self.checkpoint_interval.is_some() && self.checkpoint.is_none() {
             reject(JobOption::CheckpointInterval, JobErrorKind::Requires(JobOption::Checkpoint));
         }
 
@@ -241,11 +224,7 @@ impl JobBuilder {
             }
         }
 
-        if front_end == FrontEnd::CommandLine {
-            validate_paths(&job, &mut reject);
-        }
-        job.workdir =
-            self.workdir.unwrap_or(if front_end == FrontEnd::BatchFile { Workdir::Auto } else { Workdir::HostDefault });
+        job.workdir = self.workdir.unwrap_or(Workdir::HostDefault);
         // Tasks that declare files run in a temporary scratch directory, which rules out a fixed `workdir`. The
         // exception is a service without inputs, which may write its outputs to a fixed directory on its host.
         let needs_scratch = job.is_command() && job.has_files() && (job.service.is_none() || !job.inputs.is_empty());

@@ -58,7 +58,7 @@ use titan_manager::{HaltPolicy, LoadLimit};
 use titan_proto::files::BlobId;
 
 pub use array::{AxisValues, InterpolatedRange, TaskArray};
-pub use builder::{FrontEnd, GpuAmount, JobBuilder, VenvSource};
+pub use builder::{GpuAmount, JobBuilder, VenvSource};
 pub use earlier_outputs::EarlierOutputs;
 pub use host_request::{ClusterFileOrigin, StoredHostRequest};
 pub use input::{InputSpec, StdinSpec};
@@ -245,17 +245,16 @@ impl Default for BatchSettings {
 impl BatchSettings {
     /// Returns the cluster's scheduler settings with this batch's overrides applied.
     pub fn apply_to(&self, scheduler: &Scheduler) -> Scheduler {
-        Scheduler {
-            policy: self.policy.unwrap_or(scheduler.policy),
-            heartbeat: self.heartbeat.unwrap_or(scheduler.heartbeat),
-            unhealthy_after: self.unhealthy_after.unwrap_or(scheduler.unhealthy_after),
-            lease: self.lease.unwrap_or(scheduler.lease),
-            wait_for_hosts: self.wait_for_hosts.or(scheduler.wait_for_hosts),
-            quarantine: self.quarantine.unwrap_or(scheduler.quarantine),
-            retries: self.retries.or(scheduler.retries),
-            retry_wait: self.retry_wait.or(scheduler.retry_wait),
-            speculates: self.speculates.unwrap_or(scheduler.speculates),
-            ..scheduler.clone()
-        }
+        let mut merged = scheduler.clone();
+        merged.policy = self.policy.unwrap_or(scheduler.policy);
+        merged.heartbeat = self.heartbeat.unwrap_or(scheduler.heartbeat);
+        merged.unhealthy_after = self.unhealthy_after.unwrap_or(scheduler.unhealthy_after);
+        merged.lease = self.lease.unwrap_or(scheduler.lease);
+        merged.wait_for_hosts = self.wait_for_hosts.or(scheduler.wait_for_hosts);
+        merged.quarantine = self.quarantine.unwrap_or(scheduler.quarantine);
+        merged.retries = self.retries.or(scheduler.retries);
+        merged.retry_wait = self.retry_wait.or(scheduler.retry_wait);
+        merged.speculates = self.speculates.unwrap_or(scheduler.speculates);
+        merged
     }
 }

@@ -66,7 +66,6 @@ const AXIS_SCHEMA: SectionSchema = SectionSchema {
         "optional",
         "job",
     ],
-    aliases: &[],
     suggestions: &[
         ("file", "lines"),
         ("files", "glob"),

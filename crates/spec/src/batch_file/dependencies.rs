@@ -17,22 +17,16 @@ use crate::batch::{InputSpec, PathTemplate, RunSpec};
 const INPUT_SCHEMA: SectionSchema = SectionSchema {
     name: "an input",
     keys: &["path", "from", "to", "optional", "job", "by"],
-    aliases: &[],
     suggestions: &[("file", "path")],
 };
 const OUTPUT_SCHEMA: SectionSchema =
-    SectionSchema { name: "an output", keys: &["path", "optional"], aliases: &[], suggestions: &[("file", "path")] };
+    SectionSchema { name: "an output", keys: &["path", "optional"], suggestions: &[("file", "path")] };
 const INVALID_INPUT: &str = "an input must be a path, { path = … }, { from = …, to = … } or { job = … }";
 const DEPENDENCY_SCHEMA: SectionSchema = SectionSchema {
     name: "an 'after' entry",
     keys: &["job", "each", "by", "when"],
-    aliases: &[],
     suggestions: &[("name", "job"), ("on", "when")],
 };
-
-/// The accepted values of a dependency's `when` key, each paired with whether the upstream job is allowed to fail.
-/// `ended` is a deprecated alias of `finished`.
-const WHEN_KEYWORDS: [(&str, bool); 3] = [("completed", false), ("finished", true), ("ended", true)];
 
 impl JobReader<'_, '_, '_> {
     pub(super) fn read_inputs(&mut self) -> Vec<InputSpec> {
@@ -169,11 +163,13 @@ impl JobReader<'_, '_, '_> {
             DeValue::String(name) => (name.to_string(), false, false, Vec::new()),
             _ => {
                 let mut table = SectionReader::open_value(&DEPENDENCY_SCHEMA, item, self.section.errors())?;
-                let allows_failure = table.parse_with("when", |text| {
-                    let keyword_entry = WHEN_KEYWORDS.iter().find(|(keyword, _)| *keyword == text);
-                    keyword_entry
-                        .map(|(_, allows_failure)| *allows_failure)
-                        .ok_or(ValueError::new("unknown condition", "expected \"completed\" or \"finished\""))
+                // A batch of format 1 stores its batch file, in which "finished" is spelled "ended".
+                let is_stored = table.errors().is_lenient();
+                let allows_failure = table.parse_with("when", |text| match text {
+                    "completed" => Ok(false),
+                    "finished" => Ok(true),
+                    "ended" if is_stored => Ok(true),
+                    _ => Err(ValueError::new("unknown condition", "expected \"completed\" or \"finished\"")),
                 });
                 let Some(job_name) = table.string("job") else {
                     self.report(span, "a dependency must name a job", "use { job = \"…\" }");

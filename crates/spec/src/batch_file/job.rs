@@ -21,7 +21,7 @@ use crate::batch::builder::{JobError, JobErrorKind, JobOption};
 use crate::batch::deferred::DeferredArray;
 use crate::batch::file_query::FileQueryKind;
 use crate::batch::job::EnvVar;
-use crate::batch::{FrontEnd, JobBuilder, JobValues, LimitTemplates, StdinSpec, TaskArray, Workdir};
+use crate::batch::{JobBuilder, JobValues, LimitTemplates, StdinSpec, TaskArray, Workdir};
 use crate::option_parsers::parse_rerun;
 use crate::paths::path_from_bytes;
 use crate::project_dir::ProjectDir;
@@ -69,7 +69,6 @@ const JOB_SCHEMA: SectionSchema = SectionSchema {
         "reuse",
         "temporary",
     ],
-    aliases: &[],
     suggestions: &[
         ("script", "shell"),
         ("run", "shell"),
@@ -235,8 +234,10 @@ impl JobReader<'_, '_, '_> {
     ///
     /// `initial_error_count` is the number of errors that had been reported before this job was read.
     pub(super) fn build(mut self, builder: JobBuilder, spans: JobSpans, initial_error_count: usize) -> JobEntry {
-        let builder = JobBuilder { project_dir: self.project_dir.clone(), ..builder };
-        let (job, build_errors) = builder.build_partial(FrontEnd::BatchFile);
+        // The tasks of a batch file ignore the `workdir` of their host.
+        let workdir = builder.workdir.or(Some(Workdir::Auto));
+        let (job, build_errors) =
+            JobBuilder { project_dir: self.project_dir.clone(), workdir, ..builder }.build_partial();
         let mut is_valid = self.section.errors().count() == initial_error_count;
         for JobError { option, kind } in build_errors {
             let key = option.key();

@@ -184,7 +184,6 @@ const MOVE_TO_DEFAULTS_HINT: &str = "move this key under [defaults] to apply it 
 const ROOT_SCHEMA: SectionSchema = SectionSchema {
     name: "a batch file",
     keys: &["name", "base", "vars", "defaults", "job", "service"],
-    aliases: &[],
     suggestions: &[
         ("jobs", "job"),
         ("variables", "vars"),

@@ -47,8 +47,10 @@ const SERVICE_SCHEMA: SectionSchema = SectionSchema {
         "after",
         "stateful",
     ],
-    aliases: &[("enough", "min_ready"), ("alive", "liveness"), ("keep", "outputs")],
     suggestions: &[
+        ("enough", "min_ready"),
+        ("alive", "liveness"),
+        ("keep", "outputs"),
         ("script", "shell"),
         ("run", "shell"),
         ("cmd", "command"),
@@ -81,23 +83,27 @@ const SERVICE_SCHEMA: SectionSchema = SectionSchema {
 const READY_SCHEMA: SectionSchema = SectionSchema {
     name: "ready",
     keys: &["port", "http", "status", "command", "shell", "timeout"],
-    aliases: &[],
     suggestions: &[("tcp", "port"), ("path", "http"), ("url", "http")],
 };
 const LIVENESS_SCHEMA: SectionSchema = SectionSchema {
     name: "liveness",
     keys: &["port", "http", "status", "command", "shell", "interval", "failure_threshold"],
-    aliases: &[("every", "interval"), ("tries", "failure_threshold")],
-    suggestions: &[("tcp", "port"), ("path", "http"), ("url", "http"), ("retries", "failure_threshold")],
+    suggestions: &[
+        ("every", "interval"),
+        ("tries", "failure_threshold"),
+        ("tcp", "port"),
+        ("path", "http"),
+        ("url", "http"),
+        ("retries", "failure_threshold"),
+    ],
 };
 const RESTART_SCHEMA: SectionSchema = SectionSchema {
     name: "restart",
     keys: &["max", "wait"],
-    aliases: &[("most", "max")],
-    suggestions: &[("times", "max"), ("backoff", "wait")],
+    suggestions: &[("most", "max"), ("times", "max"), ("backoff", "wait")],
 };
 const STOP_SCHEMA: SectionSchema =
-    SectionSchema { name: "stop", keys: &["signal", "grace"], aliases: &[], suggestions: &[("timeout", "grace")] };
+    SectionSchema { name: "stop", keys: &["signal", "grace"], suggestions: &[("timeout", "grace")] };
 
 /// Name of the array axis that numbers the replicas, which makes `{replica}` available as a placeholder.
 const REPLICA_AXIS: &str = "replica";

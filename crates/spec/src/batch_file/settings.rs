@@ -42,7 +42,6 @@ const DEFAULTS_SCHEMA: SectionSchema = SectionSchema {
         "accumulate",
         "reuse",
     ],
-    aliases: &[],
     suggestions: &[
         ("cores", "cpus"),
         ("gpu", "gpus"),

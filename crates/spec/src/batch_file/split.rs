@@ -18,7 +18,6 @@ const MAX_CHUNKS: u32 = 1_000_000;
 const SPLIT_SCHEMA: SectionSchema = SectionSchema {
     name: "split",
     keys: &["chunks", "csv", "header", "lines", "recstart", "recend"],
-    aliases: &[],
     suggestions: &[("count", "chunks"), ("parts", "chunks"), ("block", "chunks")],
 };
 

@@ -18,6 +18,7 @@ use titan_config::templates::edit::ValueEdit;
 use titan_config::templates::{PathPart, Placeholder, ShellTemplate, Template, ValueSelector};
 use titan_config::text::shorten;
 use titan_config::toml_file::check_no_nul;
+use titan_config::value_regex::ValueRegex;
 use titan_config::values::named_table::placeholder_name;
 
 use super::array::Columns;
@@ -182,7 +183,7 @@ fn directory_edit(part: PathPart) -> Option<ValueEdit> {
         PathPart::WithoutExtension => r"(?s)^(.*?)(?:\.[^/.]*)?/+$",
         PathPart::BaseNameWithoutExtension => r"([^/]*?)(?:\.[^/.]*)?/+$",
     };
-    Some(ValueEdit::Extract(regex.to_owned()))
+    Some(ValueEdit::Extract(ValueRegex::new(regex).expect("the pattern is valid")))
 }
 
 impl TemplateScope<'_> {

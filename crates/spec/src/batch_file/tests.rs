@@ -422,58 +422,19 @@ fn service(keys: &str) -> String {
 }
 
 #[test]
-fn aliases_are_equivalent_to_current_keys() {
-    let parse_jobs = |text: &str| -> Vec<Job> {
-        parse_in(Path::new("."), text).unwrap().entries.into_iter().map(|entry| entry.job).collect()
-    };
-    for (with_alias, with_key, without_key) in [
-        ("enough = 2", "min_ready = 2", ""),
-        ("keep = ['log{replica}']", "outputs = ['log{replica}']", ""),
-        ("alive = {}", "liveness = {}", ""),
-        ("alive = { every = '7s' }", "liveness = { interval = '7s' }", "liveness = {}"),
-        ("liveness = { tries = 9 }", "alive = { failure_threshold = 9 }", "liveness = {}"),
-        ("restart = { most = 7 }", "restart = { max = 7 }", "restart = {}"),
+fn former_names_are_refused_with_the_current_name() {
+    for (keys, current_name) in [
+        ("enough = 2", "min_ready"),
+        ("keep = ['log{replica}']", "outputs"),
+        ("alive = {}", "liveness"),
+        ("liveness = { every = '7s' }", "interval"),
+        ("liveness = { tries = 9 }", "failure_threshold"),
+        ("restart = { most = 7 }", "max"),
     ] {
-        assert_eq!(parse_jobs(&service(with_alias)), parse_jobs(&service(with_key)), "{with_key}");
-        assert_ne!(parse_jobs(&service(with_key)), parse_jobs(&service(without_key)), "{with_key}");
+        assert_rejected(&service(keys), &format!("did you mean '{current_name}'?"));
     }
-    let jobs_with_condition = |when: &str| {
-        let upstream_job = "[[job]]\nname = 'a'\nshell = 'x'\n";
-        parse_jobs(&format!(
-            "{upstream_job}[[job]]\nname = 'b'\nshell = 'x'\nafter = [{{ job = 'a', when = '{when}' }}]"
-        ))
-    };
-    assert_eq!(jobs_with_condition("ended"), jobs_with_condition("finished"));
-    assert_ne!(jobs_with_condition("finished"), jobs_with_condition("completed"));
-}
-
-#[test]
-fn key_and_alias_cannot_both_be_set() {
-    insta::assert_snapshot!(parse_error(&service("min_ready = 2\nenough = 2")), @"
-    error: both 'min_ready' and its alias 'enough' are set in [[service]]
-     --> b.toml:7:1
-      |
-    7 | enough = 2
-      | ^^^^^^ remove 'enough'
-      = note: the other key is on line 6
-    ");
-    assert_rejected(&service("restart = { most = 1, max = 1 }"), "both 'max' and its alias 'most' are set in restart");
-}
-
-#[test]
-fn aliases_are_never_suggested() {
-    assert_rejected(&service("enuogh = 2"), "did you mean 'min_ready'?");
-    assert_rejected(&service("restart = { other = 1 }"), "expected one of max, wait");
-    assert_rejected(&service("alive = { other = 1 }"), "command, shell, interval, failure_threshold");
-    let error = parse_error(&service("other = 1"));
-    assert!(error.contains("min_ready") && !["enough", "alive", "keep"].iter().any(|alias| error.contains(alias)));
-}
-
-#[test]
-fn error_in_alias_reports_alias_name_and_location() {
-    assert_rejected(&service("enough = 4"), "enough = 4 is out of range\n --> b.toml:6:10");
-    assert_rejected(&service("alive = { every = 'x' }"), "invalid value 'x' for every");
-    assert_rejected(&service("keep = ['log']"), "have the same output log\n --> b.toml:6:9");
+    let jobs = "[[job]]\nname = 'a'\nshell = 'x'\n[[job]]\nname = 'b'\nshell = 'x'\n";
+    assert_rejected(&format!("{jobs}after = [{{ job = 'a', when = 'ended' }}]"), r#"or "finished""#);
 }
 
 #[test]

@@ -29,7 +29,8 @@ pub(super) fn pod_hosts(
 
 /// Fails if the pod template of any host does not exist.
 pub(super) fn check_templates(hosts: &[Host]) -> Result<(), HostError> {
-    let Some(missing_path) = hosts.iter().filter_map(|host| host.pod()?.template).find(|path| !path.is_file()) else {
+    let Some(missing_path) = hosts.iter().filter_map(|host| host.pod()?.template.clone()).find(|path| !path.is_file())
+    else {
         return Ok(());
     };
     Err(HostError::MissingTemplate { path: printable(&missing_path.to_string_lossy()) })

@@ -47,8 +47,7 @@ fn locate(file: &Path, environment: &HostSelectionEnv) -> PathBuf {
 fn parse(display_path: &str, text: &str) -> Result<Vec<String>, HostError> {
     let mut host_lists = Vec::new();
     let mut exclusions = Vec::new();
-    for (line_number, line) in (1..).zip(text.trim_start_matches('\u{feff}').replace("\r\n", "\n").split(['\n', '\r']))
-    {
+    for (line_number, line) in (1..).zip(text.lines()) {
         let line = line.split('#').next().unwrap_or_default().trim();
         let (line, lists) = match line.strip_prefix('^') {
             Some(excluded) => (excluded.trim_start(), &mut exclusions),
@@ -97,11 +96,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ignores_comments_blank_lines_and_line_endings() {
-        for newline in ["\n", "\r\n", "\r"] {
-            let text = ["\u{feff}# lab", "a", "", "\t4/me@b:22  # fast", "n[1-2], :"].join(newline);
-            assert_eq!(parse("", &text).unwrap(), ["a", "4/me@b:22", "n[1-2], :"]);
-        }
+    fn ignores_comments_and_blank_lines() {
+        let text = ["# lab", "a", "", "\t4/me@b:22  # fast", "n[1-2], :"].join("\n");
+        assert_eq!(parse("", &text).unwrap(), ["a", "4/me@b:22", "n[1-2], :"]);
     }
 
     #[test]

@@ -191,7 +191,7 @@ impl HostRequest {
             cluster = cluster_file.cluster;
             sleep_policy = cluster_file.sleep_policy;
         }
-        Ok(HostSelection { summary, cluster: Cluster { hosts, ..cluster }, sleep_policy, request: stored_request })
+        Ok(HostSelection { summary, cluster: cluster.with_hosts(hosts), sleep_policy, request: stored_request })
     }
 }
 
@@ -247,12 +247,12 @@ pub enum Reselection {
 /// `--jobs`, which takes precedence over the cluster file.
 fn with_slots(host: Host, explicit_slots: Option<u32>, jobs: Option<Jobs>) -> Host {
     let slots = explicit_slots.map(Slots::Exactly).or(jobs.map(Slots::Jobs)).unwrap_or(host.slots);
-    Host { slots, ..host }
+    host.with_slots(slots)
 }
 
 /// Returns the local agents: a single agent that uses all cores, or `count` agents that divide the cores evenly.
 fn build_local_agents(count: Option<u32>, jobs: Option<Jobs>, cores: u32) -> Vec<Host> {
-    let agent = |name: String, slots: Slots| Host { slots, ..Host::new(name, ConnectionMethod::Local) };
+    let agent = |name: String, slots: Slots| Host::new(name, ConnectionMethod::Local).with_slots(slots);
     let Some(count) = count else {
         return vec![agent(LOCAL_NAME.to_owned(), jobs.map_or(Slots::Cores, Slots::Jobs))];
     };

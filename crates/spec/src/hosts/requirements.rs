@@ -36,7 +36,7 @@ impl StaticHostInfo {
             Slots::Exactly(slots) => slots,
             // The slot count is not known yet. Tasks may request as many cores as the larger of the slot count and the
             // core count, so with 0 slots the core count alone sets that limit.
-            Slots::Cores | Slots::Jobs(_) => 0,
+            _ => 0,
         };
         let capacity = WorkerCapacity {
             slots,

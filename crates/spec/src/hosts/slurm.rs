@@ -29,7 +29,7 @@ pub(super) fn node_hosts(srun_args: Option<&str>, jobs: Option<Jobs>) -> Result<
 
 /// Returns the host for one node of the current allocation.
 fn host_for_allocated_node(options: &AllocationRequest, base_host: &Host, node_name: String) -> Host {
-    let mut host = options.hosts(&Host { name: node_name.clone(), ..base_host.clone() }, 1).remove(0);
+    let mut host = options.hosts(&base_host.clone().with_name(&node_name), 1).remove(0);
     if let ConnectionMethod::Slurm(slurm_node) = &mut host.reach {
         slurm_node.node = Some(node_name);
     }

@@ -51,10 +51,9 @@ impl BatchDir {
             }
         };
         mailbox::create(path).map_err(|error| resume_error(&error))?;
-        let mut specification = BatchSpecification::read(path, convert).map_err(|error| Error {
-            kind: error.kind,
-            remedy: error.remedy.clone().or(resume_error(&error).remedy),
-            problem: format!("cannot resume batch {id}: {}", error.problem),
+        let mut specification = BatchSpecification::read(path, convert).map_err(|error| {
+            let hint = error.remedy.clone().or(resume_error(&error).remedy);
+            error.map_message(|message| format!("cannot resume batch {id}: {message}")).with_optional_hint(hint)
         })?;
         let journal_error =
             |cause: &dyn std::fmt::Display| resume_error(&format!("{}: {cause}", path.join(JOURNAL_FILE).display()));

@@ -36,6 +36,7 @@ use crate::{
     CancelFlag, Compute, ComputeError, FrameRate, Kernel, KernelPlan, OptionError, OptionSpec, OutputSpec, PlanRequest,
 };
 use keyframe::YuvMatrix;
+pub use options::FORMAT_6;
 use options::{FRAMES_OUTPUT, OPTIONS, OUTPUTS, RAMP_OPTION, VIDEO_OUTPUT};
 use plan::VideoPlan;
 use renderer::VideoRenderer;
@@ -94,12 +95,11 @@ impl Kernel for Zoom {
 }
 
 /// Parses `--speed` and returns true if the zoom eases in and out.
-///
-/// The aliases `soft` and `even` occur in scripts and stored batches, so they are accepted but never suggested.
 fn parse_is_eased(request: &PlanRequest) -> Result<bool, OptionError> {
+    let is_stored = request.options.contains_key(FORMAT_6);
     match request.options.get("speed").map(String::as_str) {
-        Some("soft") => Ok(true),
-        Some("even") => Ok(false),
+        Some("soft") if is_stored => Ok(true),
+        Some("even") if is_stored => Ok(false),
         _ => Ok(parse_choice(request, "speed", &["smooth", "constant"])? == 0),
     }
 }
@@ -211,25 +211,20 @@ fn plan_video(request: &PlanRequest) -> Result<VideoPlan, OptionError> {
 mod tests {
     use super::*;
 
-    fn encoded_params(speed: Option<&str>) -> Result<Vec<u8>, OptionError> {
+    fn encoded_params(extra_options: &[(&str, &str)]) -> Result<Vec<u8>, OptionError> {
         let options = [("view", "titan"), ("size", "32x18"), ("seconds", "1"), ("iterations", "50")];
-        let options: Vec<_> = options.into_iter().chain(speed.map(|speed| ("speed", speed))).collect();
+        let options: Vec<_> = options.into_iter().chain(extra_options.iter().copied()).collect();
         Zoom.plan(&crate::option_parser::test_request(&options, &[VIDEO_OUTPUT])).map(|plan| plan.params())
     }
 
     #[test]
-    fn speed_aliases_produce_identical_parameters() {
-        let [smooth, constant] = ["smooth", "constant"].map(|speed| encoded_params(Some(speed)).unwrap());
+    fn former_names_of_speeds_are_accepted_only_in_stored_batches() {
+        let [smooth, constant] = ["smooth", "constant"].map(|speed| encoded_params(&[("speed", speed)]).unwrap());
         assert_ne!(smooth, constant);
-        assert_eq!(encoded_params(None).unwrap(), smooth);
-        assert_eq!(encoded_params(Some("soft")).unwrap(), smooth);
-        assert_eq!(encoded_params(Some("even")).unwrap(), constant);
-    }
-
-    #[test]
-    fn speed_aliases_are_not_suggested() {
-        let error = encoded_params(Some("sofd")).unwrap_err();
-        assert_eq!(error.to_string(), "--speed: unknown speed 'sofd'");
+        assert_eq!(encoded_params(&[]).unwrap(), smooth);
+        assert_eq!(encoded_params(&[("speed", "soft"), (FORMAT_6, "")]).unwrap(), smooth);
+        assert_eq!(encoded_params(&[("speed", "even"), (FORMAT_6, "")]).unwrap(), constant);
+        let error = encoded_params(&[("speed", "soft")]).unwrap_err();
         assert_eq!(error.hint.as_deref(), Some("expected one of smooth, constant"));
     }
 }

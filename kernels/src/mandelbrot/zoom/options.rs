@@ -10,6 +10,8 @@ pub(super) const FRAMES_OUTPUT: &str = "frames";
 /// Name of the internal option that stores the palette ramp (the mapping from iteration counts to gradient positions)
 /// that was chosen during planning.
 pub(super) const RAMP_OPTION: &str = "spread";
+/// A hidden option that marks a batch of format 6 or earlier, whose speed may be `soft` or `even`.
+pub const FORMAT_6: &str = "format-6";
 
 pub(super) static OPTIONS: &[OptionSpec] = &[
     OptionSpec {
@@ -69,7 +71,7 @@ pub(super) static OPTIONS: &[OptionSpec] = &[
         value_name: "smooth|constant",
         default: Some("smooth"),
         help: "Zoom speed: `smooth` eases in and out; `constant` zooms by the same factor every second",
-        // Validated by `parse_is_eased` instead. If the choices were listed here, the CLI would reject their aliases.
+        // Validated by `parse_is_eased` instead, which knows the names in stored batches too.
         choices: &[],
     },
     OptionSpec {

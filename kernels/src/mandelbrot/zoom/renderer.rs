@@ -176,7 +176,7 @@ mod tests {
     fn frame_sharpness_is_independent_of_keyframe_sharing() {
         let render_at_fps = |fps| {
             let location_options = [("view", "starfish"), ("from", "1e-7"), ("to", "1e-8"), ("iterations", "20000")];
-            let timing_options = [("size", "160x90"), ("speed", "even"), ("seconds", "1"), ("fps", fps)];
+            let timing_options = [("size", "160x90"), ("speed", "constant"), ("seconds", "1"), ("fps", fps)];
             render_rgb_frames(&video_params(&[location_options, timing_options].concat(), &[FRAMES_OUTPUT]))
         };
         let total_difference =

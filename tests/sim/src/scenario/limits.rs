@@ -3,6 +3,7 @@
 use serde::{Deserialize, Serialize};
 use titan_config::templates::edit::ValueEdit;
 use titan_config::templates::{Placeholder, Template, ValueSelector};
+use titan_config::value_regex::ValueRegex;
 use titan_proto::command::AttemptLimits;
 use titan_proto::id::{JobId, TaskId};
 use titan_random::SeededRng;
@@ -59,9 +60,10 @@ impl SimScenario {
                 job.request.memory_bytes = MEMORY_SIZES_BYTES[0];
                 return;
             }
-            LimitPlan::ByValue => {
-                Placeholder::Edited { selector: ValueSelector::All, edit: ValueEdit::Extract("([0-9]+)".to_owned()) }
-            }
+            LimitPlan::ByValue => Placeholder::Edited {
+                selector: ValueSelector::All,
+                edit: ValueEdit::Extract(ValueRegex::new("([0-9]+)").expect("the pattern is valid")),
+            },
             LimitPlan::ByNumber => Placeholder::TaskNumber,
         };
         let with_suffix = |suffix: &str| {

@@ -6,8 +6,7 @@
 //!
 //! Every key is required unless its description starts with "only if `KEY`:". An object that is not nested in any other
 //! object is top-level. It implicitly has the keys `titan` (the schema version) and `type` (the last dot-separated
-//! segment of the object's name). Each key under `## Legacy keys` must appear together with its replacement and have
-//! the corresponding value.
+//! segment of the object's name).
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -19,7 +18,6 @@ use serde_json::{Map, Value};
 pub struct JsonContract {
     /// The keys of each object, by object name.
     objects: BTreeMap<String, Vec<KeySpec>>,
-    legacy_keys: Vec<LegacyKey>,
 }
 
 /// The documented name and type of one key.
@@ -32,27 +30,6 @@ struct KeySpec {
     condition_key: Option<String>,
 }
 
-/// A deprecated key that titan emits alongside its replacement.
-#[derive(Debug)]
-struct LegacyKey {
-    object_name: String,
-    name: String,
-    /// The name of the key that replaces this one.
-    current_name: String,
-    /// Maps a value of the current key to the value of the legacy key, where the two differ.
-    value_map: BTreeMap<String, Value>,
-}
-
-impl LegacyKey {
-    /// Returns an error message if this key's value in `object` does not correspond to the value of its replacement.
-    fn validate(&self, object: &Map<String, Value>, location: &str) -> Option<String> {
-        let legacy_value = |value: &Value| self.value_map.get(value.as_str()?);
-        let expected = object.get(&self.current_name).map(|value| legacy_value(value).unwrap_or(value));
-        let actual = object.get(&self.name);
-        (actual != expected).then(|| format!("{location}.{}: expected {expected:?}, found {actual:?}", self.name))
-    }
-}
-
 impl JsonContract {
     /// Reads and parses `docs/reference/json.md`.
     pub fn load() -> Self {
@@ -63,17 +40,12 @@ impl JsonContract {
 
     fn parse(text: &str) -> Self {
         let mut objects = BTreeMap::<String, Vec<KeySpec>>::new();
-        let mut legacy_keys = Vec::new();
         let mut heading = "";
         for line in text.lines() {
             if line.starts_with('#') {
                 heading = line.trim();
-            } else if let Some(cells) = parse_table_row(line) {
-                if let Some(name) = heading.strip_prefix("### ") {
-                    objects.entry(strip_backticks(name)).or_default().push(parse_key(&cells));
-                } else if heading == "## Legacy keys" {
-                    legacy_keys.push(parse_legacy_key(&cells));
-                }
+            } else if let (Some(cells), Some(name)) = (parse_table_row(line), heading.strip_prefix("### ")) {
+                objects.entry(strip_backticks(name)).or_default().push(parse_key(&cells));
             }
         }
         assert!(!objects.is_empty(), "the document describes no object");
@@ -89,12 +61,7 @@ impl JsonContract {
             let type_tag = name.rsplit('.').next().unwrap_or(name);
             keys.extend([required_key("titan", "integer"), required_key("type", &format!("\"{type_tag}\""))]);
         }
-        for LegacyKey { object_name, name, current_name, .. } in &legacy_keys {
-            let is_documented =
-                objects.get(object_name).is_some_and(|keys| keys.iter().any(|key| key.name == *current_name));
-            assert!(is_documented, "legacy key '{name}': the document has no {object_name}.{current_name}");
-        }
-        Self { objects, legacy_keys }
+        Self { objects }
     }
 
     /// Returns the names of all documented objects.
@@ -125,13 +92,10 @@ impl JsonContract {
             return vec![format!("{location}: the document has no object '{name}'")];
         };
         let Value::Object(object) = value else { return vec![format!("{location}: {value} is not an object")] };
-        let legacy_keys = || self.legacy_keys.iter().filter(|key| key.object_name == name);
-        let documented_names = || keys.iter().map(|key| &key.name).chain(legacy_keys().map(|key| &key.name));
-        let unknown_keys = object.keys().filter(|key| !documented_names().any(|known_name| known_name == *key));
+        let unknown_keys = object.keys().filter(|name| keys.iter().all(|key| key.name != **name));
         let mut errors: Vec<String> =
             unknown_keys.map(|key| format!("{location}.{key}: not in the document")).collect();
         errors.extend(keys.iter().flat_map(|key| self.validate_key(key, object, location)));
-        errors.extend(legacy_keys().filter_map(|key| key.validate(object, location)));
         errors
     }
 
@@ -214,23 +178,6 @@ fn parse_key(cells: &[&str]) -> KeySpec {
     }
 }
 
-/// Parses a row of the legacy keys table.
-fn parse_legacy_key(cells: &[&str]) -> LegacyKey {
-    let [object_name, name, current_name, value_differences] = cells else {
-        panic!("expected four columns: {cells:?}")
-    };
-    // The last column has the form `LEGACY for CURRENT, LEGACY for CURRENT`.
-    let pairs = value_differences.split_terminator(", ").map(|pair| pair.split_once(" for ").expect(value_differences));
-    let value_map =
-        pairs.map(|(legacy_value, current_value)| (current_value.to_owned(), Value::from(legacy_value))).collect();
-    LegacyKey {
-        object_name: strip_backticks(object_name),
-        name: strip_backticks(name),
-        current_name: strip_backticks(current_name),
-        value_map,
-    }
-}
-
 fn strip_backticks(text: &str) -> String {
     text.replace('`', "")
 }
@@ -269,18 +216,5 @@ mod tests {
         ] {
             assert!(!validate_box(&invalid_box).is_empty(), "{invalid_box}");
         }
-    }
-
-    #[test]
-    fn legacy_key_is_required_and_must_match_current_key() {
-        let contract =
-            JsonContract::parse(&format!("{DOCUMENT}## Legacy keys\n| `thing` | `sort` | `kind` | x for a |\n"));
-        let is_valid = |value| contract.validate_object("thing", &value, "thing").is_empty();
-        assert!(is_valid(json!({"kind": "a", "sort": "x"})));
-        assert!(is_valid(json!({"kind": "b", "sort": "b"})));
-        assert!(!is_valid(json!({"kind": "a"})));
-        assert!(!is_valid(json!({"sort": "x"})));
-        assert!(!is_valid(json!({"kind": "a", "sort": "a"})));
-        assert!(!is_valid(json!({"kind": "b", "sort": "x"})));
     }
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
 
-use regex_lite::{Captures, Regex};
+use regex::{Captures, Regex};
 
 use super::page::Tolerance;
 
@@ -100,7 +100,7 @@ impl LinePattern {
         if shown == WILDCARD {
             return Self::AnyLines;
         }
-        let parts: Vec<String> = shown.split(WILDCARD).map(regex_lite::escape).collect();
+        let parts: Vec<String> = shown.split(WILDCARD).map(regex::escape).collect();
         let expression = format!("^{}$", parts.join(".*"));
         Self::Line {
             expression: regex(&EXAMPLE_ID.replace_all(&expression, "([a-z0-9]{4})")),

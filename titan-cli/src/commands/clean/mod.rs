@@ -238,7 +238,7 @@ fn clean_hosts(cluster: Cluster, scope: CleanupScope, should_remove: bool) -> Re
 /// represented by one of its pods.
 fn collapse_pools(mut cluster: Cluster) -> Cluster {
     let representative = |host: Host| match host.pod() {
-        Some(pod) => Host { name: pod.pool, ..host },
+        Some(pod) => host.clone().with_name(&pod.pool),
         None => host.login_node().unwrap_or(host),
     };
     cluster.hosts = cluster.hosts.into_iter().map(representative).collect();

@@ -111,17 +111,6 @@ impl EventKind {
             Self::TaskFinished(state) => state.as_str(),
         }
     }
-
-    /// Returns the value of the JSON key `event`, which keeps its former names for compatibility.
-    fn legacy_name(self) -> &'static str {
-        match self {
-            Self::BatchStarted => "BEGAN",
-            Self::BatchStopped => "ENDED",
-            Self::Assigned => "GIVEN",
-            Self::Reverted => "TAKEN_BACK",
-            Self::Control | Self::AttemptFailed | Self::TaskFinished(_) => self.name(),
-        }
-    }
 }
 
 /// One line of the event log.
@@ -336,7 +325,6 @@ impl BatchEvent {
         json!({
             "at": format_timestamp(self.at_ms),
             "kind": self.kind.name(),
-            "event": self.kind.legacy_name(),
             "job": self.task.map(|task| task.job.0),
             "task": self.task.map(|task| task.index),
             "id": self.task.map(|task| history.naming.id(task).to_string()),

@@ -17,9 +17,7 @@ use titan_spec::batch::VenvSource;
 use titan_spec::batch::builder::{JobError, JobErrorKind, JobOption};
 use titan_spec::batch::job::EnvVar;
 use titan_spec::batch::persistent::PersistentError;
-use titan_spec::batch::{
-    Batch, FrontEnd, InputSpec, Job, JobBuilder, LimitTemplates, PathTemplate, RunSpec, StdinSpec, Workdir,
-};
+use titan_spec::batch::{Batch, InputSpec, Job, JobBuilder, LimitTemplates, PathTemplate, RunSpec, StdinSpec, Workdir};
 use titan_spec::glob::ExcludePattern;
 use titan_spec::paths::{DeclaredInput, PathError};
 use titan_spec::project_dir::ProjectDir;
@@ -117,7 +115,7 @@ pub(crate) fn build(
         checkpoint_interval: files.checkpoint_interval,
         idempotent: process.idempotent.then_some(true),
     };
-    let job = builder.build(FrontEnd::CommandLine).map_err(|error| convert_job_error(&error, args))?;
+    let job = builder.build().map_err(|error| convert_job_error(&error, args))?;
     if let (Workdir::Path(_), Some(directory)) = (&job.workdir, &process.workdir) {
         checks::check_workdir(directory, batch)?;
     }
@@ -162,13 +160,15 @@ fn convert_job_error(JobError { option, kind }: &JobError, MapArgs { files, proc
             (format!("{flag}: {kind}"), "to upload and download a project, use --sync")
         }
         JobErrorKind::NoScript => (format!("{flag}: {kind}"), "pass the command as a script: -s 'SCRIPT'"),
-        JobErrorKind::Limit(error) => return Error { remedy: error.hint(), ..usage_error(flag, kind).into() }.into(),
+        JobErrorKind::Limit(error) => {
+            return Error::from(usage_error(flag, kind)).with_optional_hint(error.hint()).into();
+        }
         JobErrorKind::Persistent(PersistentError::PlaceholderInCommand) => (
             format!("{flag}: {kind}"),
             "read the values from stdin, one line per task; to pass {} literally, add -I @@",
         ),
         JobErrorKind::Persistent(error) => {
-            return Error { remedy: error.hint(), ..usage_error(flag, kind).into() }.into();
+            return Error::from(usage_error(flag, kind)).with_optional_hint(error.hint()).into();
         }
         _ => return usage_error(flag, kind),
     };
@@ -305,7 +305,7 @@ fn is_executable(path: &Path) -> bool {
 }
 
 fn placeholder_error(arg: &str, error: &PlaceholderError) -> CliError {
-    Error { remedy: error.hint.clone(), ..error_with_caret(arg, error.offset, &error.message).into() }.into()
+    Error::from(error_with_caret(arg, error.offset, &error.message)).with_optional_hint(error.hint.clone()).into()
 }
 
 /// Returns an error that quotes the line of `text` at byte `offset`, with a caret under that position.

@@ -2,7 +2,7 @@
 
 use std::sync::LazyLock;
 
-use regex_lite::Regex;
+use regex::Regex;
 
 use super::scanner::{ShellConstruct, ShellScanner, WORD_DELIMITERS};
 

@@ -244,7 +244,9 @@ pub async fn list_or_delete_orphaned_pods(
     delete: bool,
     is_batch_running: fn(&Path) -> bool,
 ) -> Result<Vec<String>, LaunchError> {
-    let Some(scheduler) = host.pod().map(|pod| KubernetesScheduler::new(host, pod)) else { return Ok(Vec::new()) };
+    let Some(scheduler) = host.pod().map(|pod| KubernetesScheduler::new(host, pod.clone())) else {
+        return Ok(Vec::new());
+    };
     let is_orphaned = |pod: &&Value| {
         let metadata = &pod["metadata"];
         let has_stopped = matches!(scheduler.job_from_pod(pod).state, SchedulerJobState::Ended(_));

@@ -21,8 +21,7 @@ pub(super) fn parse(text: &str) -> Result<CondaRequest, Error> {
     for event in Parser::new_from_str(text) {
         let (event, span) =
             event.map_err(|error| Error::usage(format!("line {}: {}", error.marker().line(), error.info())))?;
-        let at_line =
-            |error: Error| Error { problem: format!("line {}: {}", span.start.line(), error.problem), ..error };
+        let at_line = |error: Error| error.map_message(|message| format!("line {}: {message}", span.start.line()));
         let has_value_ended = match (event, open.last_mut()) {
             (Event::Alias(_), _) => return Err(at_line(Error::usage("YAML aliases are not supported"))),
             (Event::Scalar(text, ..), Some(OpenCollection::Mapping(key @ None))) => {

@@ -77,7 +77,7 @@ impl<'a> CondaInstaller<'a> {
                 Ok(solution) => solutions.push(solution),
                 Err(error) => {
                     let problem = format!("cannot solve {} for {host_name} ({target}): {}", self.label, error.problem);
-                    self.failures.insert(target.platform.clone(), Error { problem, ..error });
+                    self.failures.insert(target.platform.clone(), error.map_message(|_| problem));
                 }
             }
         }

@@ -94,7 +94,8 @@ impl<'a> PackageCache<'a> {
             spawn_blocking(move || complete_records(records, &archives)).await.map_err(Error::local)?
         };
         store_all.await.map_err(|error| {
-            Error { problem: format!("cannot download the conda packages: {}", error.problem), ..error }
+            error
+                .map_message(|message| format!("cannot download the conda packages: {message}"))
                 .with_hint("if the channel has moved or no longer has them, start a new batch with --update-conda")
         })?;
         Ok(files)
@@ -111,9 +112,10 @@ impl<'a> PackageCache<'a> {
                 target.platform
             ));
             let micromamba = Micromamba::new(self.project_root, &scratch_dir, target)?;
-            let executable = download_micromamba(&micromamba).await.map_err(|error| Error {
-                problem: format!("cannot get micromamba for the hosts from {DEFAULT_CHANNEL}: {}", error.problem),
-                ..error
+            let executable = download_micromamba(&micromamba).await.map_err(|error| {
+                error.map_message(|message| {
+                    format!("cannot get micromamba for the hosts from {DEFAULT_CHANNEL}: {message}")
+                })
             })?;
             titan_fs::replace_and_sync(&path, &executable)?;
         }

@@ -45,9 +45,8 @@ impl CondaRequest {
         let mut request = Self { cuda_version: std::env::var(CUDA_VARIABLE).unwrap_or_default(), ..Self::default() };
         for value in &job.conda {
             if is_file(project_root, value) {
-                request.add_file(&resolve_file(project_root, value)).map_err(|error| Error {
-                    problem: format!("cannot use the conda file '{}': {}", printable(value), error.problem),
-                    ..error
+                request.add_file(&resolve_file(project_root, value)).map_err(|error| {
+                    error.map_message(|message| format!("cannot use the conda file '{}': {message}", printable(value)))
                 })?;
             } else {
                 request.add_spec(value)?;

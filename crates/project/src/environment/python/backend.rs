@@ -55,7 +55,7 @@ pub(super) async fn install(context: &BuildContext<'_>, source_dir: &Path, tree:
     if let Err(error) = result {
         let message = format!("cannot build the package in {}: {}", source_dir.display(), error.problem);
         if !is_in_project {
-            return Err(Error { problem: message, ..error });
+            return Err(error.map_message(|_| message));
         }
         (context.warn)(&format!("{message}; tasks import its modules from that directory or its src/ instead"));
         build.install_static_metadata(&pyproject).await?;

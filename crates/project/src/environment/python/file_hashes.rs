@@ -6,6 +6,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
 use titan_config::Error;
+use titan_config::encoding::normalize_text;
 use titan_fs::error_with_path;
 use titan_proto::files::BlobId;
 
@@ -71,8 +72,7 @@ pub(super) fn hash_files_and_requirements(
                 .iter()
                 .any(|marker| memchr::memmem::find(&content, marker.as_bytes()).is_some());
             if has_requirements_extension(&path) || requirements_path == Some(&path) {
-                // Stripping NUL bytes makes the ASCII text of a UTF-16 file readable.
-                let text = String::from_utf8_lossy(&content).replace(['\0', '\u{fffd}', '\u{feff}'], "");
+                let text = String::from_utf8_lossy_owned(normalize_text(content.clone()));
                 requirements.extend([&text, "\n"]);
                 // A path is relative to the file that contains it: `-r base.txt` in `reqs/dev.txt` is `reqs/base.txt`.
                 pending_paths.extend(

@@ -104,7 +104,8 @@ async fn resolve_with_fallbacks(context: &BuildContext<'_>) -> Result<Resolution
                 dependencies.format_file_names()
             )
         });
-    Err(Error { remedy: error.remedy.or(foreign_lock_hint).or(combined_files_hint), ..error })
+    let hint = error.remedy.clone().or(foreign_lock_hint).or(combined_files_hint);
+    Err(error.with_optional_hint(hint))
 }
 
 /// Finds the packages that are directories on this machine, without using the network. Returns `None` if uv cannot

@@ -31,11 +31,10 @@ pub(super) async fn unpack(context: &BuildContext<'_>, resolution: &Resolution) 
         .arg(pylock_path)
         .stdin(&resolution.pylock)
         .target_python(target);
-    install_command.arg("--prefix").arg(&tree.prefix_dir).run_with_backend_fallback().await.map_err(|error| Error {
-        problem: format!("cannot get the wheels for {target}: {}", error.problem),
+    install_command.arg("--prefix").arg(&tree.prefix_dir).run_with_backend_fallback().await.map_err(|error| {
         // uv reports a failed build as "Failed to build `NAME`".
-        remedy: error.problem.contains("build `").then(|| MISSING_WHEEL_HINT.to_owned()),
-        ..error
+        let hint = error.problem.contains("build `").then(|| MISSING_WHEEL_HINT.to_owned());
+        error.map_message(|message| format!("cannot get the wheels for {target}: {message}")).with_optional_hint(hint)
     })?;
     tree.adapt_to_target(target)?;
     // Reject locally compiled packages, because they would be linked against this machine's libraries.
