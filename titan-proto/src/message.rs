@@ -27,8 +27,7 @@ pub enum ToAgent {
         task: TaskId,
         /// How many times the task has been attempted, including this attempt and those that were lost with their host.
         attempt_count: u32,
-        /// The task-specific payload. The manager does not know it, and emits [`TaskPayload::Kernel`] as a placeholder.
-        /// The engine, which performs the manager's I/O, substitutes the real payload before it sends the message.
+        /// What is particular to the task.
         payload: TaskPayload,
     },
     /// Withdraws an attempt that has not started yet. Answered by [`ToManager::Recalled`] or
@@ -366,6 +365,11 @@ pub struct ResultSummary {
     /// Run time of the attempt as measured by the agent, or 0 if nothing ran.
     #[serde(rename = "compute_us")]
     pub run_time_us: u64,
+}
+
+impl ResultSummary {
+    /// The summary of an attempt that ran nothing.
+    pub const EMPTY: Self = Self { size_bytes: 0, crc: 0, run_time_us: 0 };
 }
 
 /// Maximum length of a failure reason. Longer reasons are truncated.

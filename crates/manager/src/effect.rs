@@ -26,6 +26,11 @@ use crate::status::{TaskCounts, TaskLifecycle};
 pub enum ManagerEffect {
     /// Send a message on a worker's session.
     Send { worker: WorkerId, message: ToAgent },
+    /// Stage an attempt, and send it to a worker. If it is not sent, answer with [`crate::ManagerEvent::Reused`],
+    /// [`crate::ManagerEvent::StagingFailed`] or [`crate::ManagerEvent::InputsElsewhere`].
+    ///
+    /// `attempt_count` includes this attempt, and those that were lost with their host.
+    Start { worker: WorkerId, attempt: AttemptId, task: TaskId, attempt_count: u32 },
     /// Store an attempt's result as the result of its task. If `is_empty` is set, there are no bytes to store.
     AcceptResult { attempt: AttemptId, task: TaskId, is_empty: bool },
     /// Discard an attempt's result, which may be partial.

@@ -329,4 +329,12 @@ pub enum ManagerEvent {
     RowsInvalid { job: JobId, reason: String },
     /// These on-demand hosts will have the cores and the memory of `capacity`, as another host of their pool does.
     PoolMeasured { hosts: Vec<HostId>, capacity: WorkerCapacity },
+    /// An attempt was not sent to its worker, because the outputs of an earlier batch complete its task.
+    Reused { worker: WorkerId, attempt: AttemptId },
+    /// An attempt was not sent to its worker, because its command or its inputs could not be prepared.
+    StagingFailed { worker: WorkerId, attempt: AttemptId, reason: String },
+    /// An attempt was still being staged when the manager recalled it, and will not be sent.
+    StagingRecalled { worker: WorkerId, attempt: AttemptId },
+    /// An attempt was still being staged when the manager stopped it, and will not be sent.
+    StagingCancelled { worker: WorkerId, attempt: AttemptId },
 }

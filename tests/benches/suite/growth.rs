@@ -118,6 +118,10 @@ impl ManagerSimulation {
         for effect in effects {
             match effect {
                 ManagerEffect::Send { worker, message } => self.deliver_to_worker(worker.0, &message),
+                ManagerEffect::Start { worker, attempt, .. } => {
+                    self.workers[worker.0 as usize].queue.push_back(attempt);
+                    self.start_queued_attempts(worker.0);
+                }
                 ManagerEffect::Finished(_) => self.is_finished = true,
                 _ => {}
             }
@@ -127,10 +131,6 @@ impl ManagerSimulation {
     fn deliver_to_worker(&mut self, worker_index: u32, message: &ToAgent) {
         let sim_worker = &mut self.workers[worker_index as usize];
         match *message {
-            ToAgent::Start { attempt, .. } => {
-                sim_worker.queue.push_back(attempt);
-                self.start_queued_attempts(worker_index);
-            }
             ToAgent::Recall { attempt } => {
                 let queue_position = sim_worker.queue.iter().position(|queued| *queued == attempt);
                 self.inbox.push_back(match queue_position {

@@ -174,6 +174,7 @@ impl<'a> BatchCore<'a> {
         let notifications = Notification::from_effect(&effect);
         match effect {
             ManagerEffect::Send { .. }
+            | ManagerEffect::Start { .. }
             | ManagerEffect::Report(_)
             | ManagerEffect::CloseSession { .. }
             | ManagerEffect::ReadRows { .. }

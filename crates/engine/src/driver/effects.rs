@@ -10,7 +10,7 @@ use titan_manager::{ManagerEffect, ManagerEvent, ManagerRecord, ManagerReport, T
 use titan_project::files::check::OutputCheck;
 use titan_project::reuse::{RerunReason, TaskSignature};
 use titan_proto::id::{AttemptId, TaskId};
-use titan_proto::message::{AttemptOutcome, ResultSummary, TaskPayload, ToAgent, ToManager};
+use titan_proto::message::{TaskPayload, ToAgent};
 use tokio::time::Instant;
 
 use super::messages::WorkerCommand;
@@ -27,6 +27,10 @@ impl BatchDriver<'_> {
             ManagerEffect::Send { worker, message } => {
                 self.trace_message(worker, /* is_outgoing */ true, &message);
                 self.send_to_worker(worker, message);
+            }
+            ManagerEffect::Start { worker, attempt, task, attempt_count } => {
+                self.trace_message(worker, /* is_outgoing */ true, &effect);
+                self.start_attempt(worker, attempt, task, attempt_count);
             }
             ManagerEffect::ReadRows { job } => self.start_reading_rows(job),
             ManagerEffect::CloseSession { worker } => {
@@ -99,13 +103,15 @@ impl BatchDriver<'_> {
             Ok(prepared) => {
                 let is_reused = self.try_reuse_outputs(task, signature.as_ref());
                 if is_reused {
-                    self.complete_without_running(worker, attempt);
+                    self.core.push_event(ManagerEvent::Reused { worker, attempt });
                 } else {
                     self.send_or_return(worker, attempt, prepared);
                 }
             }
 
-            Err(error) => self.inject_outcome(worker, attempt, AttemptOutcome::failed(error.to_string())),
+            Err(error) => {
+                self.core.push_event(ManagerEvent::StagingFailed { worker, attempt, reason: error.to_string() })
+            }
         }
     }
 
@@ -178,33 +184,14 @@ impl BatchDriver<'_> {
         }
     }
 
-    /// Reports an attempt as completed with an empty result.
-    fn complete_without_running(&mut self, worker: WorkerId, attempt: AttemptId) {
-        let empty_result = ResultSummary { size_bytes: 0, crc: crc32fast::hash(b""), run_time_us: 0 };
-        self.inject_outcome(worker, attempt, AttemptOutcome::Completed(empty_result));
-    }
-
-    fn inject_outcome(&mut self, worker: WorkerId, attempt: AttemptId, outcome: AttemptOutcome) {
-        self.inject_message(worker, ToManager::Finished { attempt, outcome, process: None });
-    }
-
-    /// Sends the manager a message on behalf of a worker that has not received the attempt.
-    fn inject_message(&mut self, worker: WorkerId, message: ToManager) {
-        self.core.push_event(ManagerEvent::Message { worker, message });
-    }
-
     /// Sends a message to a worker. A message that stops an attempt is handled locally if the attempt is still being
     /// staged.
     fn send_to_worker(&mut self, worker: WorkerId, message: ToAgent) {
         match message {
-            // The manager starts every task with this payload. `start_attempt` substitutes the task's real one.
-            ToAgent::Start { attempt, task, attempt_count, payload: TaskPayload::Kernel } => {
-                self.start_attempt(worker, attempt, task, attempt_count);
-            }
             ToAgent::Recall { attempt } => {
                 let was_staging = self.staging.withdraw(attempt);
                 if was_staging {
-                    self.inject_message(worker, ToManager::Recalled { attempt });
+                    self.core.push_event(ManagerEvent::StagingRecalled { worker, attempt });
                 } else {
                     self.queue_command(worker, WorkerCommand::Send(message));
                 }
@@ -212,7 +199,7 @@ impl BatchDriver<'_> {
             ToAgent::Cancel { attempt } | ToAgent::Retire { attempt } => {
                 let was_staging = self.staging.withdraw(attempt);
                 if was_staging {
-                    self.inject_outcome(worker, attempt, AttemptOutcome::Cancelled);
+                    self.core.push_event(ManagerEvent::StagingCancelled { worker, attempt });
                 } else {
                     self.queue_command(worker, WorkerCommand::Send(message));
                 }
@@ -281,7 +268,7 @@ impl BatchDriver<'_> {
         let has_single_slot = handle.slots == 1;
         self.core.sinks.on_attempt_started(attempt, task);
         if self.try_reuse_as_planned(task) {
-            return self.complete_without_running(worker, attempt);
+            return self.core.push_event(ManagerEvent::Reused { worker, attempt });
         }
         if self.settings.has_checkpoints && self.staging.checkpoints().find(task).is_some() {
             self.record_timeline_events(vec![TimelineEvent::CheckpointRestored { task, attempt }]);
@@ -309,14 +296,16 @@ impl BatchDriver<'_> {
                 Ok(signature) => {
                     let is_reused = self.try_reuse_outputs(task, signature.as_ref());
                     if is_reused {
-                        self.complete_without_running(worker, attempt);
+                        self.core.push_event(ManagerEvent::Reused { worker, attempt });
                     } else {
                         let start = ToAgent::Start { attempt, task, attempt_count, payload };
                         self.queue_command(worker, WorkerCommand::Send(start));
                     }
                 }
 
-                Err(error) => self.inject_outcome(worker, attempt, AttemptOutcome::failed(error.to_string())),
+                Err(error) => {
+                    self.core.push_event(ManagerEvent::StagingFailed { worker, attempt, reason: error.to_string() })
+                }
             },
         }
     }

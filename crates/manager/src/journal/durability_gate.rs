@@ -42,7 +42,7 @@ impl DurabilityGate {
         if self.bypasses_gate(&effect) || (self.queue.is_empty() && position <= self.durable_bytes) {
             return Some(effect);
         }
-        if let ManagerEffect::Send { message: ToAgent::Start { attempt, .. }, .. } = effect {
+        if let ManagerEffect::Start { attempt, .. } = effect {
             self.held_starts.insert(attempt);
         }
         self.queue.push_back((position, effect));
@@ -58,7 +58,7 @@ impl DurabilityGate {
     pub fn pop_ready(&mut self) -> Option<ManagerEffect> {
         let durable_bytes = self.durable_bytes;
         let (_, effect) = self.queue.pop_front_if(|(position, _)| *position <= durable_bytes)?;
-        if let ManagerEffect::Send { message: ToAgent::Start { attempt, .. }, .. } = &effect {
+        if let ManagerEffect::Start { attempt, .. } = &effect {
             self.held_starts.remove(attempt);
         }
         Some(effect)
@@ -67,9 +67,7 @@ impl DurabilityGate {
     /// Returns the attempts of a job whose start messages are queued.
     pub fn held_starts(&self, job: JobId) -> impl Iterator<Item = AttemptId> {
         self.queue.iter().filter_map(move |(_, effect)| match effect {
-            ManagerEffect::Send { message: ToAgent::Start { attempt, task, .. }, .. } if task.job == job => {
-                Some(*attempt)
-            }
+            ManagerEffect::Start { attempt, task, .. } if task.job == job => Some(*attempt),
             _ => None,
         })
     }
@@ -84,7 +82,7 @@ impl DurabilityGate {
             // `AcceptResult` stores a result, which must happen before the record of its acceptance becomes durable.
             ManagerEffect::AcceptResult { .. } | ManagerEffect::CloseSession { .. } => true,
             ManagerEffect::Record(_) | ManagerEffect::AttemptEnded(_) => true,
-            ManagerEffect::Send { message: ToAgent::Start { .. }, .. } => !self.holds_starts,
+            ManagerEffect::Start { .. } => !self.holds_starts,
             // If one of these overtook the start message, the agent would ignore it and then run the attempt.
             ManagerEffect::Send { message: ToAgent::Cancel { attempt } | ToAgent::Recall { attempt }, .. } => {
                 !self.held_starts.contains(attempt)
@@ -104,7 +102,6 @@ impl DurabilityGate {
 #[cfg(test)]
 mod tests {
     use titan_proto::id::{Epoch, TaskId};
-    use titan_proto::message::TaskPayload;
 
     use super::*;
     use crate::event::WorkerId;
@@ -137,8 +134,7 @@ mod tests {
 
     #[test]
     fn cancel_and_recall_queue_behind_held_start() {
-        let start =
-            || send(ToAgent::Start { attempt: ATTEMPT, task: TASK, attempt_count: 1, payload: TaskPayload::Kernel });
+        let start = || ManagerEffect::Start { worker: WorkerId(1), attempt: ATTEMPT, task: TASK, attempt_count: 1 };
         let cancel = || send(ToAgent::Cancel { attempt: ATTEMPT });
         let recall = || send(ToAgent::Recall { attempt: ATTEMPT });
         assert_eq!(DurabilityGate::new(0).submit(1, start()), Some(start()), "starts are not held by default");
@@ -155,10 +151,7 @@ mod tests {
     #[test]
     fn held_start_is_listed_until_released() {
         let mut gate = DurabilityGate::new(0).holding_starts();
-        gate.submit(
-            1,
-            send(ToAgent::Start { attempt: ATTEMPT, task: TASK, attempt_count: 1, payload: TaskPayload::Kernel }),
-        );
+        gate.submit(1, ManagerEffect::Start { worker: WorkerId(1), attempt: ATTEMPT, task: TASK, attempt_count: 1 });
         assert_eq!(gate.held_starts(TASK.job).collect::<Vec<_>>(), [ATTEMPT]);
         assert_eq!(gate.held_starts(JobId(1)).count(), 0);
         gate.mark_durable(1);

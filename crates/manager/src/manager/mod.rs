@@ -33,6 +33,7 @@ mod unschedulable;
 mod updates;
 mod view;
 
+use titan_proto::message::{AttemptOutcome, ResultSummary};
 use titan_proto::time::Timestamp;
 
 use crate::cluster::ClusterView;
@@ -210,6 +211,16 @@ impl Manager {
             ManagerEvent::Drain { hosts } => self.on_drain(hosts),
             ManagerEvent::Control { request, control } => self.on_control(request, control),
             ManagerEvent::Reopened { task } => self.on_reopened(task),
+            ManagerEvent::Reused { worker, attempt } => {
+                self.on_unsent_attempt_finished(worker, attempt, AttemptOutcome::Completed(ResultSummary::EMPTY));
+            }
+            ManagerEvent::StagingFailed { worker, attempt, reason } => {
+                self.on_unsent_attempt_finished(worker, attempt, AttemptOutcome::failed(reason));
+            }
+            ManagerEvent::StagingCancelled { worker, attempt } => {
+                self.on_unsent_attempt_finished(worker, attempt, AttemptOutcome::Cancelled);
+            }
+            ManagerEvent::StagingRecalled { worker, attempt } => self.on_staging_recalled(worker, attempt),
             ManagerEvent::InputsElsewhere { worker, attempt, cached_bytes } => {
                 self.on_inputs_elsewhere(worker, attempt, cached_bytes);
             }

@@ -23,13 +23,9 @@ use crate::worker::{AssignedAttempt, AttemptPhase, WorkerLoad};
 impl Manager {
     pub(super) fn on_message(&mut self, worker: WorkerId, message: ToManager) {
         if self.workers.get(worker).is_none() {
-            // Ignore late messages from a lost worker. Discard any result that it has sent, unless the next agent may
-            // still offer its outcome.
-            if let ToManager::Finished { attempt, .. } = message
-                && !self.workers.attempts().contains_key(&attempt)
-                && !self.lost_attempts.contains_attempt(attempt)
-            {
-                self.effects.push(ManagerEffect::DiscardResult { attempt });
+            // Ignore late messages from a lost worker.
+            if let ToManager::Finished { attempt, .. } = message {
+                self.discard_late_result(attempt);
             }
             return;
         }
@@ -71,6 +67,27 @@ impl Manager {
             ToManager::Load { load_hundredths, free_memory_bytes } => {
                 self.workers.set_load(worker, WorkerLoad { load_hundredths, free_memory_bytes });
             }
+        }
+    }
+
+    pub(super) fn on_unsent_attempt_finished(&mut self, worker: WorkerId, attempt: AttemptId, outcome: AttemptOutcome) {
+        if self.workers.get(worker).is_some() {
+            self.on_attempt_finished(worker, attempt, outcome, None);
+        } else {
+            self.discard_late_result(attempt);
+        }
+    }
+
+    pub(super) fn on_staging_recalled(&mut self, worker: WorkerId, attempt: AttemptId) {
+        if self.workers.get(worker).is_some() {
+            self.on_attempt_recalled(worker, attempt);
+        }
+    }
+
+    /// Discards the result of a lost worker's attempt, unless the next agent may still offer its outcome.
+    fn discard_late_result(&mut self, attempt: AttemptId) {
+        if !self.workers.attempts().contains_key(&attempt) && !self.lost_attempts.contains_attempt(attempt) {
+            self.effects.push(ManagerEffect::DiscardResult { attempt });
         }
     }
 

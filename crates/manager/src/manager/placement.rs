@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use titan_proto::id::TaskId;
-use titan_proto::message::{TaskPayload, ToAgent};
+use titan_proto::message::ToAgent;
 
 use super::Manager;
 use crate::backpressure::Backpressure;
@@ -107,11 +107,7 @@ impl Manager {
             self.effects.push(ManagerEffect::Send { worker, message: ToAgent::DefineJob { job: task.job, payload } });
         }
         self.effects.push(ManagerEffect::Record(ManagerRecord::AttemptAssigned { task, attempt, host }));
-        // `Kernel` is a placeholder: the code that sends this message fills in the task's real payload.
-        self.effects.push(ManagerEffect::Send {
-            worker,
-            message: ToAgent::Start { attempt, task, attempt_count, payload: TaskPayload::Kernel },
-        });
+        self.effects.push(ManagerEffect::Start { worker, attempt, task, attempt_count });
     }
 
     /// Recalls queued attempts so that they can move to idle workers. Runs after placement, when no task in the

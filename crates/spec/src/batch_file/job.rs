@@ -12,6 +12,7 @@ use toml::Spanned;
 use toml::de::DeValue;
 
 use super::array::JobArray;
+use super::keys::JOB_SCHEMA;
 use super::names::JobNameIndex;
 use super::settings::InheritableSettings;
 use super::template::{self, TemplateScope};
@@ -25,70 +26,6 @@ use crate::batch::{JobBuilder, JobValues, LimitTemplates, StdinSpec, TaskArray, 
 use crate::option_parsers::parse_rerun;
 use crate::paths::path_from_bytes;
 use crate::project_dir::ProjectDir;
-
-const JOB_SCHEMA: SectionSchema = SectionSchema {
-    name: "[[job]]",
-    keys: &[
-        "name",
-        "command",
-        "shell",
-        "interpreter",
-        "persistent",
-        "kernel",
-        "params",
-        "array",
-        "link",
-        "inputs",
-        "outputs",
-        "stdin",
-        "split",
-        "env",
-        "workdir",
-        "setup",
-        "sync",
-        "exclude",
-        "shared_inputs",
-        "venv",
-        "conda",
-        "gpus",
-        "checkpoint",
-        "checkpoint_interval",
-        "cpus",
-        "memory",
-        "resources",
-        "where",
-        "timeout",
-        "retries",
-        "retry_wait",
-        "priority",
-        "rerun",
-        "idempotent",
-        "after",
-        "plus",
-        "accumulate",
-        "reuse",
-        "temporary",
-    ],
-    suggestions: &[
-        ("script", "shell"),
-        ("run", "shell"),
-        ("cmd", "command"),
-        ("depends", "after"),
-        ("depends_on", "after"),
-        ("needs", "after"),
-        ("matrix", "array"),
-        ("axes", "array"),
-        ("input", "inputs"),
-        ("output", "outputs"),
-        ("cores", "cpus"),
-        ("gpu", "gpus"),
-        ("base", "shared_inputs"),
-        ("resource", "resources"),
-        ("dir", "workdir"),
-        ("options", "params"),
-        ("temp", "temporary"),
-    ],
-};
 
 /// Reads the keys of one `[[job]]` or `[[service]]` table.
 pub(super) struct JobReader<'t, 'p, 'n> {

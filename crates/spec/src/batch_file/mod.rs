@@ -31,6 +31,7 @@ mod dependency_graph;
 mod empty_cells;
 mod job;
 mod joins;
+mod keys;
 pub mod last_run;
 mod names;
 mod output_index;

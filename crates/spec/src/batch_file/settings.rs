@@ -4,53 +4,17 @@ use std::collections::BTreeMap;
 use std::error::Error;
 
 use titan_config::templates::shell::Interpreter;
-use titan_config::toml_file::{ErrorCollector, SectionReader, SectionSchema, check_no_nul, integer_value, scalar_text};
+use titan_config::toml_file::{ErrorCollector, SectionReader, check_no_nul, integer_value, scalar_text};
 use titan_proto::files::has_glob;
 use toml::Spanned;
 use toml::de::DeValue;
 
+use super::keys::DEFAULTS_SCHEMA;
 use crate::batch::builder::MAX_CPUS;
 use crate::batch::{Checkpoint, GpuAmount, JobBuilder, ReusePolicy, VenvSource};
 use crate::glob::ExcludePattern;
 use crate::option_parsers::parse_where;
 use crate::paths::DeclaredInput;
-
-const DEFAULTS_SCHEMA: SectionSchema = SectionSchema {
-    name: "[defaults]",
-    keys: &[
-        "env",
-        "cpus",
-        "memory",
-        "resources",
-        "where",
-        "timeout",
-        "retries",
-        "retry_wait",
-        "priority",
-        "workdir",
-        "interpreter",
-        "setup",
-        "sync",
-        "exclude",
-        "shared_inputs",
-        "venv",
-        "conda",
-        "gpus",
-        "checkpoint",
-        "checkpoint_interval",
-        "plus",
-        "accumulate",
-        "reuse",
-    ],
-    suggestions: &[
-        ("cores", "cpus"),
-        ("gpu", "gpus"),
-        ("base", "shared_inputs"),
-        ("resource", "resources"),
-        ("dir", "workdir"),
-        ("shell", "interpreter"),
-    ],
-};
 
 /// The settings that a job can inherit from `[defaults]`.
 ///

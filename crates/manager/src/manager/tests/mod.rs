@@ -304,9 +304,7 @@ impl ManagerHarness {
         self.effects
             .iter()
             .filter_map(|effect| match effect {
-                ManagerEffect::Send { worker, message: ToAgent::Start { attempt, task, .. } } => {
-                    Some(assignment(*worker, *attempt, *task))
-                }
+                ManagerEffect::Start { worker, attempt, task, .. } => Some(assignment(*worker, *attempt, *task)),
                 _ => None,
             })
             .collect()

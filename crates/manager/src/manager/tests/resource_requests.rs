@@ -215,7 +215,7 @@ fn tasks_are_not_recalled_endlessly_for_unsuitable_idle_host() {
     let mut pending_effects = VecDeque::from(std::mem::take(&mut harness.effects));
     for _ in 0..10_000 {
         let (worker, reply) = match pending_effects.pop_front() {
-            Some(ManagerEffect::Send { worker: WORKER_1, message: ToAgent::Start { attempt, .. } }) => (
+            Some(ManagerEffect::Start { worker: WORKER_1, attempt, .. }) => (
                 WORKER_1,
                 ToManager::Finished { attempt, outcome: AttemptOutcome::host_unsuitable("no disk"), process: None },
             ),

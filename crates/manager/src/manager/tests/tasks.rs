@@ -232,9 +232,8 @@ fn attempt_count_includes_lost_attempts() {
         attempt(2),
         "no",
     );
-    let expected_start =
-        ToAgent::Start { attempt: attempt(3), task: task(0), attempt_count: 3, payload: TaskPayload::Kernel };
-    assert!(harness.has_sent(&expected_start), "{:?}", harness.effects);
+    let is_expected_start = |effect: &ManagerEffect| matches!(*effect, ManagerEffect::Start { attempt: id, task: started, attempt_count: 3, .. } if (id, started) == (attempt(3), task(0)));
+    assert!(harness.effects.iter().any(is_expected_start), "{:?}", harness.effects);
 }
 
 #[test]
@@ -245,9 +244,8 @@ fn attempt_count_excludes_recalled_attempts() {
         .join(WORKER_1, SlotCount(1))
         .join(WORKER_2, SlotCount(1))
         .confirm_recall(WORKER_1, attempt(2));
-    let expected_start =
-        ToAgent::Start { attempt: attempt(3), task: task(1), attempt_count: 1, payload: TaskPayload::Kernel };
-    assert!(harness.has_sent(&expected_start), "{:?}", harness.effects);
+    let is_expected_start = |effect: &ManagerEffect| matches!(*effect, ManagerEffect::Start { attempt: id, task: started, attempt_count: 1, .. } if (id, started) == (attempt(3), task(1)));
+    assert!(harness.effects.iter().any(is_expected_start), "{:?}", harness.effects);
 }
 
 #[test]

@@ -128,12 +128,13 @@ impl MixRun<'_> {
         for effect in std::mem::take(&mut self.harness.effects) {
             if let ManagerEffect::Send { worker, message } = effect {
                 let event = match message {
-                    ToAgent::Start { attempt, task, .. } => WorkerEvent::Start(attempt, task),
                     ToAgent::Recall { attempt } => WorkerEvent::Recall(attempt),
                     ToAgent::LimitSlots(limit) => WorkerEvent::LimitSlots(limit),
                     _ => continue,
                 };
                 self.push(self.mix.latency_ms, Event::Worker(worker, event));
+            } else if let ManagerEffect::Start { worker, attempt, task, .. } = effect {
+                self.push(self.mix.latency_ms, Event::Worker(worker, WorkerEvent::Start(attempt, task)));
             } else if let ManagerEffect::Commit { task } = effect {
                 self.push(self.mix.commit_ms, Event::Manager(ManagerEvent::Committed { task, error: None }));
             }
