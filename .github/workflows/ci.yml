@@ -22,7 +22,7 @@ jobs:
       - uses: actions/upload-artifact@v7
         with:
           name: site
-          path: target/site
+          path: target/site/html
       - if: failure() || cancelled()
         uses: actions/upload-artifact@v7
         with:

@@ -1,6 +1,6 @@
 //! Why a task did not complete: a kind for programs, and a message for the user.
 //!
-//! Agent protocol 9 and the batch formats up to 4 carry only the message. [`FailureReason::decode`] derives the kind
+//! The agent protocol and the batch formats carry only the message. [`FailureReason::decode`] derives the kind
 //! when a reason is received or read. No other code examines the text.
 
 use std::fmt;

@@ -67,7 +67,7 @@ impl BlobId {
     const SINGLE_USE_PREFIX: [u8; 24] = *b"titan single-use chunk: ";
 
     /// Returns an ID for an attempt's stdin chunk that is not a hash of its content. The agent neither verifies nor
-    /// caches such a blob. Agents of Titan 0.3.0 do not know these IDs, and must not be sent one.
+    /// caches such a blob.
     pub fn single_use(attempt: AttemptId) -> Self {
         let mut id = [0; 32];
         id[..24].copy_from_slice(&Self::SINGLE_USE_PREFIX);
@@ -265,7 +265,7 @@ impl FileEntry {
     /// In a task's inputs, a removal excludes one of the inputs that all tasks of the job share. In a task's outputs, a
     /// removal describes an input that the task modified or deleted, and is not followed by content.
     ///
-    /// Removals are encoded as ordinary entries under a reserved path, for compatibility with agents of Titan 0.3.0.
+    /// Stored results encode a removal as an ordinary entry under a reserved path.
     #[must_use]
     pub fn into_removal(self) -> Self {
         Self { path: [REMOVAL_PREFIX, &self.path].concat(), ..self }

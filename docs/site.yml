@@ -1,20 +1,18 @@
-# The manual as a website. `.ci/run site` builds it. Paths in `nav` are relative to the repository; see docs/mkdocs_hooks.py.
+# The manual as a website. `.ci/run site` builds it. Paths in `nav` are relative to the repository; see site_sources.py.
 site_name: Titan
 site_description: A distributed job scheduler for machines that you can reach over SSH
-site_dir: target/site
+docs_dir: pages
+site_dir: html
 use_directory_urls: false
-hooks: [docs/mkdocs_hooks.py]
 extra_css: [docs/site.css]
 
 strict: true
 validation:
-  omitted_files: warn
-  absolute_links: warn
-  unrecognized_links: warn
-  anchors: warn
+  invalid_links: true
+  invalid_link_anchors: true
 
 theme:
-  name: material
+  variant: classic
   font: false # The pages load nothing from other sites.
   features: [content.code.copy, navigation.footer, navigation.tabs, search.highlight]
   palette:
