@@ -88,7 +88,7 @@ pub fn normalize_text(bytes: Vec<u8>) -> Vec<u8> {
     normalized
 }
 
-/// Decodes a complete file according to its BOM, for the few formats in which a CR is data.
+/// Decodes text according to its BOM, for the few places in which a CR is data.
 pub fn decode_bom(bytes: Vec<u8>) -> Vec<u8> {
     if !bytes.first().is_some_and(|byte| BOM_FIRST_BYTES.contains(byte)) {
         return bytes;

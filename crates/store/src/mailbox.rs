@@ -339,6 +339,8 @@ mod tests {
         let (batch_dir, _lock) = running_batch();
         let path = batch_dir.path().join(MAILBOX_DIR).join("1.request");
         write_json(&path, &"unknown").unwrap();
+        let request_file = File::open(&path).unwrap();
+        request_file.lock().unwrap();
         handle_request(path.clone(), RequestSender::channel().0).await;
         let response: BatchResponse =
             serde_json::from_slice(&fs::read(path.with_extension(RESPONSE_EXTENSION)).unwrap()).unwrap();

@@ -364,6 +364,9 @@ fn duplicate_retry_request_does_not_rerun_task() {
     let send_retry_request = |map: &RunningMap, file_stem: &str| {
         let request_path = latest_batch_dir(&map.env).join("requests").join(file_stem);
         std::fs::write(&request_path, r#"{"control": {"id": 7, "action": {"retry": []}}}"#).unwrap();
+        // A request counts as withdrawn unless its file is locked.
+        let request_file = std::fs::File::open(&request_path).unwrap();
+        request_file.lock().unwrap();
         std::fs::rename(&request_path, request_path.with_extension("request")).unwrap();
         wait_until(WAIT_TIMEOUT, "the request is answered", || request_path.with_extension("response").exists());
         assert_eq!(std::fs::read_to_string(request_path.with_extension("response")).unwrap(), r#"{"Ok":null}"#);

@@ -299,7 +299,7 @@ fn reports_checkpoint_venv_and_ignore_file_mistakes() {
     // A UTF-16 byte-order mark, followed by the line `s`.
     env.write(".titanignore", b"\xff\xfes\0\n\0");
     env.write("s", "");
-    env.run_titan("map --sync -s 'test ! -e s # {}' ::: a").assert_exit_code(0);
+    env.run_titan("map --sync test ! -e ::: s").assert_exit_code(0);
 }
 
 #[test]

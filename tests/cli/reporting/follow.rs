@@ -49,7 +49,7 @@ impl BatchFollowers {
         env.unblock_tasks();
         let events = self.event_log.wait().assert_exit_code(0).json_lines();
         let count_events = |kind: &str| events.iter().filter(|event| event["kind"] == kind).count();
-        assert_eq!((count_events("COMPLETED"), count_events("ENDED")), (1, 1), "{events:#?}");
+        assert_eq!((count_events("COMPLETED"), count_events("STOPPED")), (1, 1), "{events:#?}");
         let mut states: Vec<_> =
             self.status.wait().assert_exit_code(0).json_lines().iter().map(|status| status["state"].clone()).collect();
         states.dedup();

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use titan_config::Error;
 use titan_config::cluster::{Cluster, Host, Ports, SshOptions};
-use titan_control::daemon::{AgentLaunchSpec, Daemon, DaemonNetwork, ListenerInfo};
+use titan_control::daemon::{AgentLaunchSpec, Daemon, DaemonNetwork, ListenerInfo, current_name};
 use titan_control::membership::{Membership, NodeId};
 use titan_fs::temp_files::TempFileRegistry;
 use titan_launch::{AgentLink, LaunchContext, LaunchError, LaunchStats, Launcher, LinkGuard, StderrTail, Transport};
@@ -133,7 +133,7 @@ pub(crate) fn ensure_daemon(world: &Arc<SimWorld>, machine: MachineId, name: &st
     }
     let (client_sender, client_receiver) = mpsc::channel(LISTEN_BACKLOG);
     let (peer_sender, peer_receiver) = mpsc::channel(LISTEN_BACKLOG);
-    let directory = world.disk(machine).root().join(name);
+    let directory = world.disk(machine).root().join(current_name(name));
     let sockets = Arc::new(DaemonSockets {
         world: Arc::clone(world),
         machine,

@@ -2,7 +2,7 @@
 //! column.
 
 use super::RowError;
-use crate::encoding::normalize_text;
+use crate::encoding::decode_bom;
 use crate::suggest::closest_match;
 use crate::text::{pluralize, shorten};
 
@@ -69,9 +69,9 @@ impl TableHeader {
 }
 
 /// Strips surrounding whitespace and quotes from a column name. A name from the command line may have been pasted from
-/// the start of a file, so it is normalized too.
+/// the start of a file, so it may have a byte-order mark.
 fn trim_name(name: &[u8]) -> Vec<u8> {
-    match normalize_text(name.to_vec()).trim_ascii() {
+    match decode_bom(name.to_vec()).trim_ascii() {
         [b'"', inner @ .., b'"'] | [b'\'', inner @ .., b'\''] => inner.trim_ascii().to_vec(),
         name => name.to_vec(),
     }

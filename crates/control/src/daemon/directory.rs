@@ -33,7 +33,7 @@ const FORMAT_2_PREFIX: &str = "deputy";
 const KEY_DIGITS: usize = 24;
 
 /// Returns the name of this protocol's daemon with the same key as `name`, which may be of any protocol.
-pub(super) fn current_name(name: &str) -> String {
+pub fn current_name(name: &str) -> String {
     format!("{DAEMON_NAME_PREFIX}{}.{PROTOCOL_VERSION}", key_and_protocol(name).map_or(name, |(key, _)| key))
 }
 

@@ -76,6 +76,7 @@ use crate::wire;
 use crate::wire::REPLY_TIMEOUT;
 use committed_log::CommittedLog;
 use directory::DaemonDir;
+pub use directory::current_name;
 use leader::LeaderContext;
 pub use network::DaemonNetwork;
 use old_batch::OldBatch;
