@@ -16,7 +16,7 @@ use titan_engine::tally::files::FileSummary;
 use titan_engine::tasks::inputs::RequiredInputs;
 use titan_fs::temp_files::TempFileRegistry;
 use titan_launch::each_host::on_each_host;
-use titan_launch::{LaunchContext, LaunchError, LaunchErrorKind, launcher_for};
+use titan_launch::{LaunchContext, LaunchError, launcher_for};
 use titan_manager::journal::{JournalEntry, RecoveredState};
 use titan_manager::{BatchCompletion, FinishReason};
 use titan_proto::id::Epoch;
@@ -340,12 +340,8 @@ impl BatchHandle {
                 };
             }
             let mut link = launcher.launch(&context, &rendezvous_name(secret, &host.name)).await?;
-            match read_hello(&mut link).await {
-                Ok((agent, _)) => shut_down_agent(link, agent, epoch).await,
-                // The handshake has stopped an agent of another build.
-                Err(error) if error.kind == LaunchErrorKind::Busy => {}
-                Err(error) => return Err(error),
-            }
+            let (agent, _) = read_hello(&mut link).await?;
+            shut_down_agent(link, agent, epoch).await;
             Ok(())
         };
         let results = on_each_host(cluster, &Arc::new(context), shut_down_on_host).await;

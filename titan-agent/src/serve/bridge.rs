@@ -112,13 +112,14 @@ fn stop_agent_of_other_build(socket: &AgentSocket, deadline: Instant) -> io::Res
     if !socket.is_listening() || socket.is_of_this_build() {
         return Ok(());
     }
-    let find_agents = || tree::processes_with_args(&[DETACHED_ARG, socket.name(), WATCHED_ARG]);
-    let agents = find_agents();
-    for agent in &agents {
+    let find_agent_and_watcher = || tree::processes_with_args(&[DETACHED_ARG, socket.name()]);
+    let old_processes = find_agent_and_watcher();
+    for agent in tree::processes_with_args(&[DETACHED_ARG, socket.name(), WATCHED_ARG]) {
         // The agent may have exited since it was found.
-        let _ = kill_process(*agent, Signal::TERM);
+        let _ = kill_process(agent, Signal::TERM);
     }
-    while find_agents().iter().any(|agent| agents.contains(agent)) {
+    // An exiting agent loses its arguments before it closes its socket, so wait for its watcher too.
+    while find_agent_and_watcher().iter().any(|process| old_processes.contains(process)) {
         if Instant::now() > deadline {
             return Err(io::Error::other(EXIT_TIMEOUT_MESSAGE));
         }
