@@ -137,7 +137,7 @@ fn cancel_works_while_viewer_is_attached() {
         let env = TestEnv::new();
         let batch_id = start_detached_batch(&env, version);
         let viewer = spawn_viewer(&env);
-        env.run_titan(&format!("cancel {batch_id}")).assert_exit_code(0);
+        env.run_titan(&format!("cancel {batch_id}")).assert_exit_code(0).assert_stderr_excludes("cannot reach");
         assert_eq!(viewer.wait().assert_exit_code(1).stdout_text(), "1\n2\n");
         assert_cleaned_up(&env);
     }
@@ -212,7 +212,7 @@ fn attach_names_cancel_for_a_paused_batch_and_for_services() {
         });
         for batch_id in [paused_batch, service_batch] {
             let output = env.run_titan(&format!("attach {batch_id}")).assert_exit_code(2);
-            env.run_hint(&output.hint("titan cancel")).assert_exit_code(0);
+            env.run_hint(&output.hint("titan cancel")).assert_exit_code(0).assert_stderr_excludes("cannot reach");
             env.run_titan(&format!("attach {batch_id}")).assert_exit_code(1);
         }
         assert_cleaned_up(&env);

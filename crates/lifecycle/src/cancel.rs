@@ -83,7 +83,8 @@ impl BatchHandle {
                 RequestDelivery::NoManager => None,
             };
             let Some(end_marker) = end_marker.or_else(|| EndMarker::read(batch_dir)) else { return Ok(None) };
-            if end_marker.state == BatchLifecycle::Cancelled && !was_finished {
+            // No manager confirms the agents of an old batch, which have been shut down above.
+            if end_marker.state == BatchLifecycle::Cancelled && !was_finished && !client.has_cancelled_old_batch() {
                 self.warn_about_unconfirmed_hosts();
             }
             self.finish_cancel(&client, end_marker).await.map(Some)

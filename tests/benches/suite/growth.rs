@@ -130,18 +130,15 @@ impl ManagerSimulation {
 
     fn deliver_to_worker(&mut self, worker_index: u32, message: &ToAgent) {
         let sim_worker = &mut self.workers[worker_index as usize];
-        match *message {
-            ToAgent::Recall { attempt } => {
-                let queue_position = sim_worker.queue.iter().position(|queued| *queued == attempt);
-                self.inbox.push_back(match queue_position {
-                    Some(index) => {
-                        sim_worker.queue.remove(index);
-                        (worker_index, ToManager::Recalled { attempt })
-                    }
-                    None => (worker_index, ToManager::AlreadyStarted { attempt }),
-                });
-            }
-            _ => {}
+        if let ToAgent::Recall { attempt } = *message {
+            let queue_position = sim_worker.queue.iter().position(|queued| *queued == attempt);
+            self.inbox.push_back(match queue_position {
+                Some(index) => {
+                    sim_worker.queue.remove(index);
+                    (worker_index, ToManager::Recalled { attempt })
+                }
+                None => (worker_index, ToManager::AlreadyStarted { attempt }),
+            });
         }
     }
 

@@ -114,7 +114,7 @@ impl Cluster {
     /// Returns a cluster with the settings of this one and other hosts.
     #[must_use]
     pub fn with_hosts(&self, hosts: Vec<Host>) -> Self {
-        Self { hosts, scheduler: self.scheduler.clone(), ssh: self.ssh.clone(), state: self.state.clone() }
+        Self { hosts, scheduler: self.scheduler.clone(), ssh: self.ssh.clone(), state: self.state }
     }
 
     /// Returns the host with the given name.

@@ -237,7 +237,7 @@ impl<R: SkipRead> InputChunks<R> {
             }
             HeaderRule::Matching(pattern) => {
                 let prefix = self.scanner.peek(MAX_MATCHED_HEADER_BYTES)?;
-                let header_bytes = match compile_anchored(pattern)?.for_value(&prefix).find(&prefix) {
+                let header_bytes = match compile_anchored(pattern)?.for_value(prefix).find(prefix) {
                     Some(header) if header.end() < MAX_MATCHED_HEADER_BYTES => header.end(),
                     Some(_) => return Err(io::Error::other("the header exceeds the limit of 1 MiB")),
                     None if prefix.is_empty() => 0,

@@ -77,7 +77,7 @@ impl Format2Log {
                 match change {
                     Change::Opened { .. } | Change::Promised(..) => {}
                     Change::Accepted(number, leader) => {
-                        self.extent.last_term = u64::from(number) << 8 | u64::from(leader)
+                        self.extent.last_term = u64::from(number) << 8 | u64::from(leader);
                     }
                     Change::Committed(count) => self.extent.committed_count = count,
                     Change::Truncated(count) => self.records.truncate(count as usize),
