@@ -126,6 +126,19 @@ fn task_sigterm_handler_is_not_interrupted() {
 }
 
 #[test]
+fn child_of_an_interrupted_task_gets_the_whole_grace_period() {
+    let env = TestEnv::new();
+    // The first cleanup ends after the second for which an interrupted batch waits for results that are being sent.
+    env.write("task.sh", "trap 'sleep $1; echo $1 >>cleaned; exit' TERM; echo $1 >>begun; while :; do sleep 0.1; done");
+    let mut titan =
+        spawn_titan(&env, "$titan map -j2 --kill-after 1h -s 'sh task.sh {} >/dev/null 2>&1 & wait' ::: 1.5 4");
+    wait_until(WAIT_TIMEOUT, "both tasks run", || task_start_counts(&env).len() == 2);
+    titan.send_signal(Signal::INT);
+    titan.wait().assert_exit_code(130);
+    assert_eq!(env.read_text("cleaned").lines().count(), 2);
+}
+
+#[test]
 fn task_that_exited_before_signal_counts_as_completed() {
     let env = TestEnv::new();
     // Each task logs its PID, so the keys of `task_start_counts` are PIDs. The file `go1` releases two of the tasks.

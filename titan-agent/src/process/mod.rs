@@ -142,7 +142,7 @@ impl CommandExecutor {
 
     /// Returns the attempts whose process has exited, and whose thread is still sending the result.
     pub(crate) fn exited_attempts(&self) -> impl Iterator<Item = AttemptId> {
-        self.stop_handles.iter().filter(|(_, handle)| handle.has_exited()).map(|(attempt, _)| *attempt)
+        self.stop_handles.iter().filter(|(_, handle)| handle.is_sending_result()).map(|(attempt, _)| *attempt)
     }
 
     /// Returns true if any command job has been registered.

@@ -235,6 +235,7 @@ impl RunningCommand {
             }
             self.process.tree.terminate_leftovers(Duration::from_millis(attempt.job.spec.kill_after_ms));
         }
+        attempt.stop_handle.set_terminating(false);
         let mut exit_info = self.process.root.wait().ok();
         if let Some((worker, exit_info)) = self.worker.as_ref().zip(exit_info.as_mut()) {
             *exit_info = worker.share_of_current_task(*exit_info);
@@ -293,6 +294,7 @@ impl RunningCommand {
                 deadline = next_deadline(attempt);
                 termination = self.check_termination(attempt, deadline.as_ref(), now);
                 if termination.is_some() {
+                    attempt.stop_handle.set_terminating(true);
                     match &attempt.job.spec.service {
                         Some(service) => self.process.tree.signal_root(stop_signal(service)),
                         None => self.process.tree.terminate(),

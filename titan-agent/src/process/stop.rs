@@ -41,6 +41,8 @@ struct StopHandleState {
     is_interrupted: bool,
     /// Whether the task's process has exited.
     has_exited: bool,
+    /// Whether the agent has asked the task's processes to exit, and some of them may still be cleaning up.
+    is_terminating: bool,
     /// The write end of the stop pipe, while the attempt runs. Closing it means cancellation. Writing a byte means that
     /// `replica_stop_reason` is set.
     pipe: Option<PipeWriter>,
@@ -117,8 +119,14 @@ impl StopHandle {
         lock(&self.0).has_exited = has_exited;
     }
 
-    pub(super) fn has_exited(&self) -> bool {
-        lock(&self.0).has_exited
+    pub(super) fn set_terminating(&self, is_terminating: bool) {
+        lock(&self.0).is_terminating = is_terminating;
+    }
+
+    /// Returns true if only the result remains to be sent. An interrupted manager does not wait for such an attempt.
+    pub(super) fn is_sending_result(&self) -> bool {
+        let state = lock(&self.0);
+        state.has_exited && !state.is_terminating
     }
 
     /// Requests that the replica stop. Only the first call has an effect.
