@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use titan_proto::failure::{FailureKind, FailureReason};
 use titan_proto::id::{AttemptId, TaskId};
 use titan_proto::message::ToManager;
 use titan_proto::service::ServiceEndpoint;
@@ -58,11 +59,9 @@ impl AttemptReporter {
     }
 }
 
-/// Formats the failure reason for a task that exceeded its timeout.
-pub(crate) fn timeout_message(timeout_ms: u64) -> String {
-    if timeout_ms.is_multiple_of(1_000) {
-        format!("timed out after {}s", timeout_ms / 1_000)
-    } else {
-        format!("timed out after {timeout_ms}ms")
-    }
+/// Returns the failure reason for a task that exceeded its timeout.
+pub(crate) fn timeout_reason(timeout_ms: u64) -> FailureReason {
+    let timeout =
+        if timeout_ms.is_multiple_of(1_000) { format!("{}s", timeout_ms / 1_000) } else { format!("{timeout_ms}ms") };
+    FailureReason::new(FailureKind::TimedOut, format!("timed out after {timeout}"))
 }

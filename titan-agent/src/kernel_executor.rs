@@ -12,7 +12,7 @@ use kernels::{CancelFlag, Compute, ComputeError};
 use titan_proto::id::{AttemptId, JobId};
 use titan_proto::message::AttemptOutcome;
 
-use crate::attempt_events::{AttemptEvent, AttemptListener, UNKNOWN_JOB, timeout_message};
+use crate::attempt_events::{AttemptEvent, AttemptListener, UNKNOWN_JOB, timeout_reason};
 use crate::core::AttemptCompletion;
 use crate::panics;
 use crate::slot_pool::SlotPool;
@@ -121,7 +121,7 @@ impl KernelExecutor {
         self.slot_pool.submit_without_waking(attempt, move |_| {
             let completion = match kernel {
                 Ok(kernel) => run_kernel(&*kernel, task_index, &state),
-                Err(error) => AttemptCompletion::Failed { reason: error.to_string() },
+                Err(error) => AttemptCompletion::Failed { reason: error.to_string().into() },
             };
             let remaining_count = unfinished_count.fetch_sub(1, Ordering::Relaxed) - 1;
             let can_delay = !remaining_count.is_multiple_of(COMPLETION_BATCH_SIZE);
@@ -205,10 +205,10 @@ fn run_kernel(kernel: &dyn Compute, task_index: u32, state: &KernelAttempt) -> A
             AttemptCompletion::KernelSucceeded { result: result_bytes.into(), crc, compute_time: started.elapsed() }
         }
         Ok(Err(ComputeError::Cancelled)) if state.has_timed_out.load(Ordering::Relaxed) => {
-            AttemptCompletion::Failed { reason: timeout_message(state.timeout_ms) }
+            AttemptCompletion::Failed { reason: timeout_reason(state.timeout_ms) }
         }
         Ok(Err(ComputeError::Cancelled)) => AttemptCompletion::Cancelled,
-        Ok(Err(error)) => AttemptCompletion::Failed { reason: error.to_string() },
-        Err(panic) => AttemptCompletion::Failed { reason: format!("the kernel panicked: {panic}") },
+        Ok(Err(error)) => AttemptCompletion::Failed { reason: error.to_string().into() },
+        Err(panic) => AttemptCompletion::Failed { reason: format!("the kernel panicked: {panic}").into() },
     }
 }

@@ -1,22 +1,20 @@
 //! Why a task did not complete: a kind for programs, and a message for the user.
 //!
-//! The agent protocol and the batch formats carry only the message. [`FailureReason::decode`] derives the kind
-//! when a reason is received or read. No other code examines the text.
+//! The code that detects a failure chooses its kind. Batch formats up to 6 store only the message, and
+//! [`FailureReason::from_old_message`] derives the kind when they are read. No other code examines the text.
 
 use std::fmt;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::ops::Deref;
 use std::sync::Arc;
 
-use serde::{Deserialize, Serialize, Serializer};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-/// Why a service fails whose batch file does not say whether it is stateful. Its dependents repeat this reason.
-pub const UNDECLARED_STATE_REASON: &str = "the service would restart without any data that tasks have stored in it; \
-    set stateful = true to rerun those tasks after a loss, or stateful = false if a restart is harmless";
-
-/// The kinds of failure that Titan treats differently.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+/// The kinds of failure that Titan treats differently. They are stored by position, so add new ones at the end.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum FailureKind {
+    /// A failure that no other kind describes, such as a nonzero exit code.
+    Other,
     /// The task exceeded its timeout.
     TimedOut,
     /// The task exceeded its memory limit.
@@ -33,12 +31,10 @@ pub enum FailureKind {
     InputCollision,
     /// The task did not write a declared output.
     MissingOutput,
-    /// See [`UNDECLARED_STATE_REASON`].
+    /// A service has been lost, and its batch file does not say whether it is stateful.
     UndeclaredServiceState,
     /// The task failed in the batch that this one continues.
     Inherited,
-    /// Any other failure, such as a nonzero exit code.
-    Other,
 }
 
 /// Identifies the failures whose reasons differ only in the names of files and tasks. It is valid within one process.
@@ -50,18 +46,25 @@ pub struct FailureClass {
 
 /// Why a task is FAILED or CANCELLED. It dereferences to its message, which clones share.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Deserialize)]
-#[serde(from = "String")]
+#[serde(from = "(FailureKind, String)")]
 pub struct FailureReason {
     message: Arc<str>,
     class: FailureClass,
 }
 
 impl FailureReason {
-    /// Classifies a reason that was sent or stored as text.
-    pub fn decode(message: &str) -> Self {
+    /// Creates a reason of the given kind.
+    pub fn new(kind: FailureKind, message: impl AsRef<str>) -> Self {
+        let mut hasher = DefaultHasher::new();
+        words_without_names(message.as_ref()).hash(&mut hasher);
+        Self { message: message.as_ref().into(), class: FailureClass { kind, pattern_hash: hasher.finish() } }
+    }
+
+    /// Classifies a message that a release up to 0.6.0 has stored.
+    pub fn from_old_message(message: &str) -> Self {
         let is_service_too_large =
             message.starts_with("service ") && message.contains(" failed permanently: no host meets ");
-        let kind = if message.ends_with(UNDECLARED_STATE_REASON) {
+        let kind = if message.ends_with("or stateful = false if a restart is harmless") {
             FailureKind::UndeclaredServiceState
         } else if message.starts_with("timed out") {
             FailureKind::TimedOut
@@ -84,9 +87,7 @@ impl FailureReason {
         } else {
             FailureKind::Other
         };
-        let mut hasher = DefaultHasher::new();
-        words_without_names(message).hash(&mut hasher);
-        Self { message: message.into(), class: FailureClass { kind, pattern_hash: hasher.finish() } }
+        Self::new(kind, message)
     }
 
     /// Returns the kind of the failure.
@@ -102,14 +103,48 @@ impl FailureReason {
 
 impl From<String> for FailureReason {
     fn from(message: String) -> Self {
-        Self::decode(&message)
+        Self::new(FailureKind::Other, message)
+    }
+}
+
+impl From<&str> for FailureReason {
+    fn from(message: &str) -> Self {
+        Self::new(FailureKind::Other, message)
+    }
+}
+
+impl From<(FailureKind, String)> for FailureReason {
+    fn from((kind, message): (FailureKind, String)) -> Self {
+        Self::new(kind, message)
     }
 }
 
 impl Serialize for FailureReason {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.serialize_str(&self.message)
+        (self.kind(), &*self.message).serialize(serializer)
     }
+}
+
+/// The reason in a journaled outcome. The first two variants are encoded like the `Option<String>` of formats up to 6.
+#[derive(Serialize, Deserialize)]
+enum StoredReason {
+    None,
+    OldMessage(String),
+    Typed(FailureReason),
+}
+
+/// Serializes the reason of a journaled outcome.
+pub fn serialize_stored<S: Serializer>(reason: &Option<FailureReason>, serializer: S) -> Result<S::Ok, S::Error> {
+    reason.clone().map_or(StoredReason::None, StoredReason::Typed).serialize(serializer)
+}
+
+/// Deserializes the reason of a journaled outcome of any batch format.
+pub fn deserialize_stored<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<FailureReason>, D::Error> {
+    Ok(match StoredReason::deserialize(deserializer)? {
+        StoredReason::None => None,
+        StoredReason::OldMessage(message) => Some(FailureReason::from_old_message(&message)),
+        StoredReason::Typed(reason) => Some(reason),
+    })
 }
 
 impl Deref for FailureReason {
@@ -163,7 +198,7 @@ mod tests {
             ("task 1 of a FAILED", "task 22 of a FAILED"),
             ("task a:1 FAILED", "task a:22 FAILED"),
         ] {
-            assert_eq!(FailureReason::decode(reason).class(), FailureReason::decode(other_reason).class());
+            assert_eq!(FailureReason::from(reason).class(), FailureReason::from(other_reason).class());
         }
         for (reason, other_reason) in [
             ("exit 3", "exit 4"),
@@ -172,7 +207,7 @@ mod tests {
             ("task a:1 FAILED", "task b:1 FAILED"),
             ("task a1 FAILED", "task a2 FAILED"),
         ] {
-            assert_ne!(FailureReason::decode(reason).class(), FailureReason::decode(other_reason).class());
+            assert_ne!(FailureReason::from(reason).class(), FailureReason::from(other_reason).class());
         }
     }
 
@@ -191,15 +226,28 @@ mod tests {
             ("service db failed permanently: exit 3", FailureKind::Other),
             ("exit 3", FailureKind::Other),
         ] {
-            assert_eq!(FailureReason::decode(text).kind(), kind, "{text}");
+            assert_eq!(FailureReason::from_old_message(text).kind(), kind, "{text}");
+        }
+    }
+
+    #[derive(Debug, PartialEq, Serialize, Deserialize)]
+    struct Journaled(
+        #[serde(serialize_with = "serialize_stored", deserialize_with = "deserialize_stored")] Option<FailureReason>,
+    );
+
+    #[test]
+    fn stored_kind_does_not_depend_on_the_message() {
+        for (kind, message) in [(FailureKind::TimedOut, "too slow"), (FailureKind::Other, "exit 1: x not found on y")] {
+            let reason = Journaled(Some(FailureReason::new(kind, message)));
+            assert_eq!(postcard::from_bytes::<Journaled>(&postcard::to_vec(&reason).unwrap()).unwrap(), reason);
         }
     }
 
     #[test]
-    fn stored_form_is_the_message() {
-        let reason = FailureReason::decode("timed out after 2s");
-        let bytes = postcard::to_vec(&reason).unwrap();
-        assert_eq!(bytes, postcard::to_vec("timed out after 2s").unwrap());
-        assert_eq!(postcard::from_bytes::<FailureReason>(&bytes).unwrap(), reason);
+    fn optional_message_of_old_journal_is_classified() {
+        for message in [None, Some("timed out after 2s")] {
+            let reason = Journaled(message.map(|message| FailureReason::new(FailureKind::TimedOut, message)));
+            assert_eq!(postcard::from_bytes::<Journaled>(&postcard::to_vec(&message).unwrap()).unwrap(), reason);
+        }
     }
 }

@@ -10,6 +10,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::command::{AttemptOptions, CommandJob, CommandTask, HostResources, ProcessExit};
+use crate::failure::FailureReason;
 use crate::files::{BlobRequest, FileEntry, FileListBlob, FileSetId};
 use crate::id::{AttemptId, JobId, TaskId};
 use crate::service::ServiceEndpoint;
@@ -319,7 +320,7 @@ pub enum AttemptOutcome {
     /// The attempt failed.
     Failed {
         /// A one-sentence explanation, truncated to [`MAX_REASON_CHARS`].
-        reason: String,
+        reason: FailureReason,
         /// The most likely cause.
         cause: FailureCause,
         /// Summary of the partial result, if any, which precedes the outcome on the attempt's bulk stream.
@@ -376,30 +377,37 @@ impl ResultSummary {
 pub const MAX_REASON_CHARS: usize = 2_000;
 
 impl AttemptOutcome {
+    /// Creates a failure that has no result.
+    pub fn without_result(cause: FailureCause, reason: impl Into<FailureReason>) -> Self {
+        let reason = reason.into();
+        let message: String = reason.chars().take(MAX_REASON_CHARS).collect();
+        Self::Failed { reason: FailureReason::new(reason.kind(), message), cause, result: None }
+    }
+
     /// Creates a failure that is caused by the task itself and has no result.
-    pub fn failed(reason: impl AsRef<str>) -> Self {
-        Self::Failed { reason: truncate_reason(reason), cause: FailureCause::Task, result: None }
+    pub fn failed(reason: impl Into<FailureReason>) -> Self {
+        Self::without_result(FailureCause::Task, reason)
     }
 
     /// Creates a failure for a host that lacks something that the task requires.
-    pub fn host_unsuitable(reason: impl AsRef<str>) -> Self {
-        Self::Failed { reason: truncate_reason(reason), cause: FailureCause::HostUnsuitable, result: None }
+    pub fn host_unsuitable(reason: impl Into<FailureReason>) -> Self {
+        Self::without_result(FailureCause::HostUnsuitable, reason)
     }
 
     /// Creates a failure for a temporary problem on the host.
-    pub fn host_degraded(reason: impl AsRef<str>) -> Self {
-        Self::Failed { reason: truncate_reason(reason), cause: FailureCause::HostDegraded, result: None }
+    pub fn host_degraded(reason: impl Into<FailureReason>) -> Self {
+        Self::without_result(FailureCause::HostDegraded, reason)
     }
 
     /// Creates a failure for an attempt that never ran, because its inputs were renamed, removed or modified after they
     /// were listed.
-    pub fn inputs_changed(reason: impl AsRef<str>) -> Self {
-        Self::Failed { reason: truncate_reason(reason), cause: FailureCause::InputsChanged, result: None }
+    pub fn inputs_changed(reason: impl Into<FailureReason>) -> Self {
+        Self::without_result(FailureCause::InputsChanged, reason)
     }
 
     /// Creates a failure for a job whose setup script failed on this host.
-    pub fn setup_failed(reason: impl AsRef<str>) -> Self {
-        Self::Failed { reason: truncate_reason(reason), cause: FailureCause::Setup, result: None }
+    pub fn setup_failed(reason: impl Into<FailureReason>) -> Self {
+        Self::without_result(FailureCause::Setup, reason)
     }
 
     /// Returns the summary against which the receiver must verify the attempt's bulk stream, if any.
@@ -410,10 +418,6 @@ impl AttemptOutcome {
             Self::Cancelled => None,
         }
     }
-}
-
-fn truncate_reason(reason: impl AsRef<str>) -> String {
-    reason.as_ref().chars().take(MAX_REASON_CHARS).collect()
 }
 
 #[cfg(test)]

@@ -120,5 +120,5 @@ fn failure_json(failure: &FailureGroup, naming: &TaskNaming) -> Value {
     let task_indices: Vec<u32> = failure.tasks.iter().map(|task| task.index).collect();
     let job_ids: Vec<u32> = failure.tasks.iter().map(|task| task.job.0).collect();
     let ids: Vec<String> = failure.tasks.iter().map(|task| naming.id(*task).to_string()).collect();
-    json!({ "reason": failure.reason, "state": failure.state.as_str(), "ids": ids, "jobs": job_ids, "tasks": task_indices })
+    json!({ "reason": &*failure.reason, "state": failure.state.as_str(), "ids": ids, "jobs": job_ids, "tasks": task_indices })
 }

@@ -50,17 +50,18 @@ impl TaskLimits {
     fn apply(self, jobs: &mut [Job], failures: &Failures) {
         for (job, id) in jobs.iter_mut().zip((0..).map(JobId)).filter(|(job, _)| job.service.is_none()) {
             if let Some(timeout) = self.timeout
-                && (is_meant(id, FailureKind::TimedOut, failures) || job.timeout.is_some_and(|old| old < timeout))
+                && (is_meant(id, FailureKind::TimedOut, failures)
+                    || job.limits.timeout.is_some_and(|old| old < timeout))
             {
-                job.timeout = Some(timeout);
-                job.limits.timeout = None;
+                job.limits.timeout = Some(timeout);
+                job.limits.templates.timeout = None;
             }
             if let Some(bytes) = self.memory_bytes
                 && (is_meant(id, FailureKind::MemoryLimitExceeded, failures)
-                    || job.max_memory_bytes().is_some_and(|old| old < bytes))
+                    || job.limits.max_memory_bytes().is_some_and(|old| old < bytes))
             {
-                job.request.memory_bytes = bytes;
-                job.limits.memory.clear();
+                job.limits.request.memory_bytes = bytes;
+                job.limits.templates.memory.clear();
             }
         }
     }
@@ -82,12 +83,12 @@ mod tests {
     fn new_memory_replaces_list_of_other_job_only_if_it_exceeds_all_sizes() {
         let mut jobs = [["1G", "9G"], ["1G", "9G"], ["1G", "2G"]].map(|sizes| {
             let mut job = Job::default();
-            job.limits.memory = sizes.map(|size| size.as_bytes().into()).into();
+            job.limits.templates.memory = sizes.map(|size| size.as_bytes().into()).into();
             job
         });
         let failures = Failures::from([(JobId(0), FailureKind::MemoryLimitExceeded)]);
         TaskLimits { timeout: None, memory_bytes: Some(5 << 30) }.apply(&mut jobs, &failures);
-        assert_eq!(jobs.map(|job| job.limits.is_empty()), [true, false, true]);
+        assert_eq!(jobs.map(|job| job.limits.templates.is_empty()), [true, false, true]);
     }
 
     #[test]
@@ -101,12 +102,12 @@ mod tests {
         ] {
             let mut jobs = [0, 1, 9, 0].map(|amount| {
                 let mut job = Job::default();
-                (job.timeout, job.request.memory_bytes) = limit(amount);
+                (job.limits.timeout, job.limits.request.memory_bytes) = limit(amount);
                 job
             });
             let failures = failures.iter().map(|(job, kind)| (JobId(*job), *kind)).collect();
             TaskLimits { timeout: limit(5).0, memory_bytes: Some(5) }.apply(&mut jobs, &failures);
-            assert_eq!(jobs.map(|job| (job.timeout, job.request.memory_bytes)), expected.map(limit));
+            assert_eq!(jobs.map(|job| (job.limits.timeout, job.limits.request.memory_bytes)), expected.map(limit));
         }
     }
 }

@@ -73,8 +73,11 @@ fn other_paths(batch: &Batch) -> Vec<(&'static str, PathBuf)> {
         }
         for (values, number) in first_rows(batch, job).iter().zip(1..) {
             // An invalid path fails its task.
-            let outputs =
-                job.outputs.iter().flat_map(|output| output.outputs(values, number, &job.project_dir)).flatten();
+            let outputs = job
+                .outputs
+                .iter()
+                .flat_map(|output| output.outputs(values, number, &job.derived.project_dir))
+                .flatten();
             paths.extend(outputs.map(|output| ("an output of a task", output.local_path(&output.pattern.text))));
         }
     }

@@ -98,7 +98,7 @@ pub fn check(batch: &Batch, options: &StartOptions<'_>, frontend: &dyn Frontend)
     let mut warnings = BTreeSet::new();
     for job in &batch.jobs {
         warnings.extend(CondaRequest::for_job(&batch.root, job).err().map(|error| error.to_string()));
-        if job.has_venv {
+        if job.environment.has_venv() {
             warnings.extend(
                 PythonDependencies::for_job(&batch.root, job)
                     .map_or_else(|error| Some(error.problem), |dependencies| dependencies.unsupported_file_warning()),

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use titan_proto::command::ProcessExit;
-use titan_proto::failure::FailureReason;
+use titan_proto::failure::{self, FailureReason};
 use titan_proto::id::{AttemptId, JobId, TaskId};
 use titan_proto::message::{ResultSummary, ToAgent};
 use titan_proto::service::ServiceEndpoint;
@@ -121,6 +121,7 @@ pub struct TaskOutcome {
     /// Exit status and resource usage of the attempt's process.
     pub process: Option<ProcessExit>,
     /// Why the task did not complete.
+    #[serde(serialize_with = "failure::serialize_stored", deserialize_with = "failure::deserialize_stored")]
     pub reason: Option<FailureReason>,
 }
 
@@ -202,7 +203,7 @@ pub enum ManagerRecord {
     ResultAccepted(AcceptedResult),
     /// An attempt failed, and its task may be retried. The failure counts against the retry limit only if
     /// `is_task_fault` is set.
-    AttemptFailed { task: TaskId, attempt: AttemptId, host: HostId, reason: FailureReason, is_task_fault: bool },
+    AttemptFailed { task: TaskId, attempt: AttemptId, host: HostId, reason: String, is_task_fault: bool },
     /// A task has reached a final state. For a COMPLETED task, `summary` holds the length and checksum of its result.
     TaskFinished { outcome: TaskOutcome, summary: Option<ResultSummary> },
     /// A failure was attributed to a host instead of a task.
@@ -215,7 +216,7 @@ pub enum ManagerRecord {
     Saved(SavedState),
     /// An attempt was killed for its memory, and its task gets more. This counts against neither the retry limit nor
     /// the host. Since batch format 6.
-    MemoryRaised { task: TaskId, attempt: AttemptId, host: HostId, reason: FailureReason, raise: MemoryRaise },
+    MemoryRaised { task: TaskId, attempt: AttemptId, host: HostId, reason: String, raise: MemoryRaise },
 }
 
 impl ManagerRecord {

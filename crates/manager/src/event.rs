@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
+use titan_proto::failure::FailureReason;
 use titan_proto::id::{AttemptId, JobId, TaskId};
 use titan_proto::message::{HeldAttempt, JobPayload, ToManager};
 
@@ -280,7 +281,7 @@ pub enum ManagerEvent {
     /// This machine was asleep for a time that the manager's clock has not counted.
     Slept { duration: Duration },
     /// [`crate::ManagerEffect::Commit`] has finished. The task's output files are committed unless `error` is set.
-    Committed { task: TaskId, error: Option<String> },
+    Committed { task: TaskId, error: Option<FailureReason> },
     /// The leader has journaled this record. Only a follower receives this event.
     Replicated(ManagerRecord),
     /// The leader has finished the batch. Only a follower receives this event.
@@ -332,7 +333,7 @@ pub enum ManagerEvent {
     /// An attempt was not sent to its worker, because the outputs of an earlier batch complete its task.
     Reused { worker: WorkerId, attempt: AttemptId },
     /// An attempt was not sent to its worker, because its command or its inputs could not be prepared.
-    StagingFailed { worker: WorkerId, attempt: AttemptId, reason: String },
+    StagingFailed { worker: WorkerId, attempt: AttemptId, reason: FailureReason },
     /// An attempt was still being staged when the manager recalled it, and will not be sent.
     StagingRecalled { worker: WorkerId, attempt: AttemptId },
     /// An attempt was still being staged when the manager stopped it, and will not be sent.

@@ -4,6 +4,7 @@ use std::fmt::Debug;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
+use titan_proto::failure::{FailureKind, FailureReason};
 use titan_proto::id::AttemptId;
 
 /// What one row of a job requests. Zero means no request and no limit.
@@ -37,6 +38,13 @@ pub enum RowError {
         /// The longest time limit, as the user specified it.
         time_limit: String,
     },
+}
+
+impl From<&RowError> for FailureReason {
+    fn from(error: &RowError) -> Self {
+        let needs_other_host = matches!(error, RowError::TimeoutTooLong { .. });
+        Self::new(if needs_other_host { FailureKind::NoSuitableHost } else { FailureKind::Other }, error.to_string())
+    }
 }
 
 /// Computes the limits of a job's rows. The manager asks when a task is created or reopened. It must not block.

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use titan_proto::command::ProcessExit;
+use titan_proto::failure::FailureReason;
 use titan_proto::id::{AttemptId, JobId, TaskId};
 use titan_proto::service::ServiceEndpoint;
 
@@ -20,8 +21,8 @@ pub enum SavedState {
     Running { attempt: AttemptId, elapsed: Duration },
     /// The retry state of an unfinished task.
     Retries { task: TaskId, state: Box<SavedRetries> },
-    /// A host cannot run this task.
-    TaskExcluded { task: TaskId, host: HostId, reason: String },
+    /// [`Self::TaskExcluded`] in batch formats up to 6.
+    OldTaskExcluded { task: TaskId, host: HostId, message: String },
     /// A host cannot run any task of this job.
     JobExcluded { job: JobId, host: HostId, reason: String },
     /// The recent faults of a host.
@@ -36,8 +37,8 @@ pub enum SavedState {
     /// The service's attempts up to and including `last_attempt` were given the address of another service, and that
     /// address has changed.
     ReplicasOutdated { job: JobId, last_attempt: AttemptId },
-    /// A replica has exhausted its restarts during an update, and waits for the next update instead of failing.
-    ReplicaSuspended { task: TaskId, reason: String },
+    /// [`Self::ReplicaSuspended`] in batch formats up to 6.
+    OldReplicaSuspended { task: TaskId, message: String },
     /// The latest update of a service has finished.
     UpdateFinished { job: JobId },
     /// A service is shutting down for a reason other than an interruption of the batch. If `is_retired` is set, the
@@ -54,6 +55,10 @@ pub enum SavedState {
     /// The task is FAILED because it failed in the batch that this one continues. Until it is retried, it neither halts
     /// nor fails this batch.
     FailureInherited { task: TaskId },
+    /// A host cannot run this task.
+    TaskExcluded { task: TaskId, host: HostId, reason: FailureReason },
+    /// A replica has exhausted its restarts during an update, and waits for the next update instead of failing.
+    ReplicaSuspended { task: TaskId, reason: FailureReason },
 }
 
 /// The attempt counters and retry state of a task.

@@ -81,7 +81,7 @@ impl TaskOrder {
             for (dependency_index, dependency) in job.dependencies.iter().enumerate() {
                 order.jobs[dependency.job.0 as usize].dependents.push(Edge { job: id, dependency_index });
             }
-            order.temporary_jobs.extend(job.temporary_for.as_ref().map(|_| id));
+            order.temporary_jobs.extend(job.derived.temporary_for.as_ref().map(|_| id));
             order.jobs.push(JobNode {
                 name: job.name.clone(),
                 dependencies: job.dependencies.clone(),

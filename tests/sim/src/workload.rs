@@ -21,7 +21,7 @@ use titan_spec::batch::output::{LineTag, OutputOrder, TaskOutputMode};
 use titan_spec::batch::service::ProbeSpec;
 use titan_spec::batch::{
     AxisValues, Batch, BatchSettings, InputSpec, Job, JobValues, ListSource, ListSourceKind, OutputSettings,
-    ProjectSync, RunSpec, ServiceSettings, StdinSpec, TaskArray, ValueLists,
+    ProjectSync, Rerun, RunSpec, ServiceSettings, StdinSpec, TaskArray, ValueLists,
 };
 use titan_spec::paths::FileVersion;
 
@@ -142,7 +142,7 @@ pub(crate) fn build_jobs(scenario: &SimScenario, version: u32) -> Vec<Job> {
         retry_wait: plan.retry_wait,
         retries: Some(plan.retries),
         // Other jobs have the default policy, which must keep their attempts apart whatever files they declare.
-        rerun: (plan.kind == JobKind::Idempotent).then_some(RerunPolicy::Anytime),
+        rerun: if plan.kind == JobKind::Idempotent { Rerun::Policy(RerunPolicy::Anytime) } else { Rerun::Unspecified },
         dependencies: plan.dependency.iter().map(|job| JobDependency::on_entire_job(JobId(*job as u32))).collect(),
         service: (plan.kind == JobKind::Service).then(|| service_settings(plan)),
         ..Job::default()

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use titan_proto::command::{HostResources, ProcessExit};
+use titan_proto::failure::FailureReason;
 use titan_proto::files::{FileEntry, FileListBlob, FileSetId};
 use titan_proto::id::{AttemptId, JobId, TaskId};
 use titan_proto::message::{AttemptOutcome, JobPayload, SessionConfig, TaskPayload, ToAgent, ToManager};
@@ -68,7 +69,7 @@ pub enum AttemptCompletion {
     /// A kernel computed its result. `crc` is the CRC-32 of `result`.
     KernelSucceeded { result: Bytes, crc: u32, compute_time: Duration },
     /// The attempt failed without a result.
-    Failed { reason: String },
+    Failed { reason: FailureReason },
     /// The attempt was stopped on request.
     Cancelled,
     /// A command finished, successfully or not. Its output was already streamed while it ran.

@@ -7,6 +7,7 @@ use std::{fs, io};
 use titan_blobs::archive::{ArchiveEntryError, find_entry_error, list_dir, list_recursive};
 use titan_blobs::database::{is_database, log_suffixes};
 use titan_fs::as_path;
+use titan_proto::failure::{FailureKind, FailureReason};
 use titan_proto::files::{OutputPattern, has_glob, outside, unescape_glob};
 
 use super::materialize::is_within;
@@ -27,6 +28,13 @@ pub(crate) enum OutputError {
     /// The message of the inner error starts with the path.
     #[error("output {0}")]
     Io(#[from] io::Error),
+}
+
+impl From<OutputError> for FailureReason {
+    fn from(error: OutputError) -> Self {
+        let is_missing = matches!(error, OutputError::Missing { .. });
+        Self::new(if is_missing { FailureKind::MissingOutput } else { FailureKind::Other }, error.to_string())
+    }
 }
 
 /// The paths that match a task's declared outputs.

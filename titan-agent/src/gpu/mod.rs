@@ -191,7 +191,7 @@ impl GpuAllocator {
                 && started.elapsed() > OCCUPIED_TIMEOUT
                 && let Some(reason) = allowed_gpus.devices.iter().find_map(describe_occupancy)
             {
-                return Err(AttemptOutcome::Failed { reason, cause: FailureCause::GpuBusy, result: None });
+                return Err(AttemptOutcome::without_result(FailureCause::GpuBusy, reason));
             }
             if on_busy().is_break() {
                 return Err(AttemptOutcome::Cancelled);

@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use titan_platform::fd_limit;
 use titan_platform::spawn::{ProgramSpec, Redirect};
 use titan_proto::command::{CommandArg, TaskWorkdir};
+use titan_proto::failure::{FailureKind, FailureReason};
 use titan_proto::message::AttemptOutcome;
 use titan_proto::shell::quote_if_needed;
 
@@ -159,7 +160,11 @@ fn lookup_error_to_outcome(
     search_path: &OsStr,
     host_name: &str,
 ) -> AttemptOutcome {
-    AttemptOutcome::host_unsuitable(match error {
+    let kind = match error {
+        ProgramLookupError::NotFound => FailureKind::CommandNotFound,
+        ProgramLookupError::NotExecutable(_) => FailureKind::CannotStart,
+    };
+    let message = match error {
         ProgramLookupError::NotFound if name.contains('/') => format!("{name}: command not found on {host_name}"),
         ProgramLookupError::NotFound => {
             format!("{name}: command not found on {host_name} (PATH={})", search_path.display())
@@ -171,5 +176,6 @@ fn lookup_error_to_outcome(
                 "cannot start {name} on {host_name}: {file} is not executable: permission denied (chmod +x {quoted_file})"
             )
         }
-    })
+    };
+    AttemptOutcome::host_unsuitable(FailureReason::new(kind, message))
 }

@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 use std::sync::Mutex;
 
 use titan_platform::sync::lock;
+use titan_proto::failure::FailureReason;
 use titan_proto::id::{JobId, TaskId};
 use titan_proto::message::{AttemptOutcome, FailureCause};
 
@@ -79,7 +80,7 @@ impl Shortage {
     /// Adds the shortage to the outcome of the attempt that it has failed.
     pub(super) fn explain(self, outcome: &mut AttemptOutcome, attempt: &CommandAttempt) {
         let AttemptOutcome::Failed { reason, cause: cause @ FailureCause::Task, .. } = outcome else { return };
-        reason.push_str(retained::full_disk_note());
+        *reason = FailureReason::new(reason.kind(), format!("{reason}{}", retained::full_disk_note()));
         if self == Self::Relieved {
             *cause = FailureCause::CacheEvicted;
             attempt

@@ -297,7 +297,9 @@ impl CommandAttempt {
             }
             Err(panic) => {
                 slot_context.retire_thread();
-                AttemptCompletion::Failed { reason: format!("internal error in the agent (a bug in Titan): {panic}") }
+                AttemptCompletion::Failed {
+                    reason: format!("internal error in the agent (a bug in Titan): {panic}").into(),
+                }
             }
         };
         if pins_thread {

@@ -8,13 +8,14 @@ use std::time::Duration;
 use rustix::process::Signal;
 use titan_platform::spawn::ExitInfo;
 use titan_proto::command::ProcessExit;
+use titan_proto::failure::{FailureKind, FailureReason};
 use titan_proto::message::{AttemptOutcome, FailureCause, ResultSummary};
 
 use super::attempt::CommandAttempt;
 use super::checkpoint::CheckpointSummary;
 use super::service::ServiceReplica;
 use super::spawn;
-use crate::attempt_events::timeout_message;
+use crate::attempt_events::timeout_reason;
 use crate::core::AttemptCompletion;
 use crate::units::format_bytes;
 
@@ -44,7 +45,7 @@ pub(super) enum TerminationReason {
     /// Output that was buffered on disk could not be read back.
     OutputLost,
     /// The task's stdin was incomplete, a declared output could not be collected, or a worker gave no valid status.
-    IoFailed { message: String },
+    IoFailed(FailureReason),
 }
 
 /// Measurements from running an attempt's process.
@@ -77,14 +78,14 @@ pub(super) fn determine_outcome(
         cpu_us: saturating_micros(exit_info.cpu_time),
         max_rss_bytes: exit_info.max_rss_bytes.max(measured_bytes),
     });
-    let task_failure =
-        |reason: String| AttemptOutcome::Failed { reason, cause: FailureCause::Task, result: Some(result_summary) };
+    let fail_with = |reason| AttemptOutcome::Failed { reason, cause: FailureCause::Task, result: Some(result_summary) };
+    let task_failure = |message: String| fail_with(message.into());
     let outcome = match termination {
         // A task that has saved its progress can be interrupted any number of times.
         Some(TerminationReason::Interrupted)
             if checkpoint_summary.has_changed && attempt.host.is_terminated.load(Ordering::Relaxed) =>
         {
-            AttemptOutcome::Failed { reason: String::new(), cause: FailureCause::Preempted, result: None }
+            AttemptOutcome::without_result(FailureCause::Preempted, "")
         }
         Some(TerminationReason::Cancelled | TerminationReason::Interrupted) => AttemptOutcome::Cancelled,
         Some(TerminationReason::Retired) => AttemptOutcome::Completed(result_summary),
@@ -99,8 +100,8 @@ pub(super) fn determine_outcome(
             "the task's stdout or stderr was lost because of a disk error on {}",
             attempt.host.name
         )),
-        Some(TerminationReason::IoFailed { message }) => task_failure(message.clone()),
-        Some(TerminationReason::TimedOut) => task_failure(timeout_message(attempt.job.spec.timeout_ms)),
+        Some(TerminationReason::IoFailed(reason)) => fail_with(reason.clone()),
+        Some(TerminationReason::TimedOut) => fail_with(timeout_reason(attempt.job.spec.timeout_ms)),
         // Fail a task that ran for more than half of the allocation without updating its checkpoint. Requeuing it would
         // only get it preempted again.
         Some(TerminationReason::Preempted)
@@ -112,13 +113,12 @@ pub(super) fn determine_outcome(
         {
             task_failure("reached the allocation's time limit without updating its checkpoint".to_owned())
         }
-        Some(TerminationReason::Preempted) => {
-            AttemptOutcome::Failed { reason: String::new(), cause: FailureCause::Preempted, result: None }
-        }
+        Some(TerminationReason::Preempted) => AttemptOutcome::without_result(FailureCause::Preempted, ""),
         Some(TerminationReason::MemoryLimitExceeded { used_bytes }) => {
             let limit_bytes = attempt.job.spec.memory_bytes;
             let usage = if *used_bytes > limit_bytes { format_bytes(*used_bytes) } else { "all".to_owned() };
-            task_failure(format!("killed: memory limit exceeded (used {usage} of {})", format_bytes(limit_bytes)))
+            let message = format!("killed: memory limit exceeded (used {usage} of {})", format_bytes(limit_bytes));
+            fail_with(FailureReason::new(FailureKind::MemoryLimitExceeded, message))
         }
         None => match process_exit {
             Some(ProcessExit { exit_code: Some(0), .. }) if attempt.replica.is_none() => {

@@ -190,7 +190,7 @@ fn outcome_for_lost_files(summary: ResultSummary, host_name: &str, error: &io::E
     }
     let note = retained::full_disk_note();
     let reason = format!("cannot keep the task's files on {host_name}: {error}{note}; declare them as outputs");
-    AttemptOutcome::Failed { reason, cause: FailureCause::Task, result: Some(summary) }
+    AttemptOutcome::Failed { reason: reason.into(), cause: FailureCause::Task, result: Some(summary) }
 }
 
 impl RunningCommand {
@@ -242,7 +242,7 @@ impl RunningCommand {
             if termination.is_none() {
                 match worker.interpret_exit(*exit_info) {
                     WorkerExit::Finished(task_exit_info) => *exit_info = task_exit_info,
-                    WorkerExit::Failed(message) => termination = Some(TerminationReason::IoFailed { message }),
+                    WorkerExit::Failed(message) => termination = Some(TerminationReason::IoFailed(message.into())),
                     WorkerExit::TaskUnread => {
                         attempt.stop_handle.set_exited(false);
                         return None;
@@ -326,7 +326,7 @@ impl RunningCommand {
                 termination.or_else(|| memory::detect_oom_kill(attempt, &self.process.tree, exit_info.as_ref()));
         }
         termination = termination
-            .or_else(|| Some(TerminationReason::IoFailed { message: self.stdin_writer.as_ref()?.error_message()? }));
+            .or_else(|| Some(TerminationReason::IoFailed(self.stdin_writer.as_ref()?.error_message()?.into())));
         let has_succeeded = match &termination {
             None => exit_info.as_ref().is_some_and(|exit_info| exit_info.status.success()),
             Some(termination) => *termination == TerminationReason::Retired,
@@ -338,14 +338,14 @@ impl RunningCommand {
             match output_files::send(attempt, task_dir, || is_stop_requested(stop_pipe)) {
                 Ok(()) => {}
                 Err(SendOutputsError::Failed(error)) => {
-                    termination = Some(TerminationReason::IoFailed { message: error.to_string() });
+                    termination = Some(TerminationReason::IoFailed(error.into()));
                 }
                 Err(SendOutputsError::Stopped) => termination = Some(TerminationReason::Cancelled),
             }
         }
         let has_failed_by_itself = match &termination {
             None => !has_succeeded,
-            Some(termination) => matches!(termination, TerminationReason::IoFailed { .. }),
+            Some(termination) => matches!(termination, TerminationReason::IoFailed(_)),
         };
         let shortage = if has_failed_by_itself && attempt.replica.is_none() {
             attempt.host.disk_space.relieve(&attempt.host.scratch.evictor, attempt.task, &self.disk_space)
@@ -416,7 +416,7 @@ impl RunningCommand {
             return Some(termination.clone());
         }
         match self.worker.as_ref().and_then(WorkerSession::status) {
-            Some(Err(error)) => return Some(TerminationReason::IoFailed { message: error.to_string() }),
+            Some(Err(error)) => return Some(TerminationReason::IoFailed(error.to_string().into())),
             // The OOM killer may have killed only a child of the worker. The cgroup would show that to every later task.
             Some(Ok(1..)) if self.process.tree.cgroup.is_some() => {
                 return memory::detect_oom_kill(attempt, &self.process.tree, None);

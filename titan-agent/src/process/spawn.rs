@@ -9,6 +9,7 @@ use std::time::Duration;
 use rustix::io::Errno;
 use titan_platform::errors::is_resource_shortage;
 use titan_platform::spawn::{ProgramSpec, SpawnError, SpawnedProcess};
+use titan_proto::failure::{FailureKind, FailureReason};
 use titan_proto::message::AttemptOutcome;
 use titan_proto::shell::quote_if_needed;
 
@@ -72,7 +73,12 @@ fn program_name(attempt: &CommandAttempt) -> String {
 
 fn classify_spawn_error(program: &ProgramSpec<'_>, attempt: &CommandAttempt, error: SpawnError) -> CommandStartError {
     let host_name = &attempt.host.name;
-    let format_reason = |cause: &str| format!("cannot start {} on {host_name}: {cause}", program_name(attempt));
+    let format_reason = |cause: &str| {
+        FailureReason::new(
+            FailureKind::CannotStart,
+            format!("cannot start {} on {host_name}: {cause}", program_name(attempt)),
+        )
+    };
     CommandStartError::Failed(match error {
         SpawnError::Chdir(error) => {
             let working_dir = program.working_dir.as_deref().unwrap_or_default().to_string_lossy();
@@ -92,7 +98,7 @@ fn classify_exec_error(
     program: &ProgramSpec<'_>,
     error: &io::Error,
     name: &str,
-    format_reason: impl Fn(&str) -> String,
+    format_reason: impl Fn(&str) -> FailureReason,
 ) -> CommandStartError {
     let file = program.resolved_path();
     let os_reason = format_reason(&error.to_string());
@@ -102,7 +108,7 @@ fn classify_exec_error(
             AttemptOutcome::failed("the argument list is too long for the operating system")
         }
         io::ErrorKind::PermissionDenied if !is_executable(&file) => {
-            AttemptOutcome::failed(format!("{os_reason} (chmod +x {})", quote_if_needed(name)))
+            AttemptOutcome::failed(format_reason(&format!("{error} (chmod +x {})", quote_if_needed(name))))
         }
         io::ErrorKind::PermissionDenied => AttemptOutcome::failed(os_reason),
         _ if is_format_error && may_be_script(&file) => {

@@ -239,7 +239,7 @@ fn spawn_process(
 
 fn health_check_error_message(outcome: &AttemptOutcome) -> String {
     match outcome {
-        AttemptOutcome::Failed { reason, .. } => reason.clone(),
+        AttemptOutcome::Failed { reason, .. } => reason.to_string(),
         _ => "cannot run the health check".to_owned(),
     }
 }

@@ -7,18 +7,20 @@
 //! The content of an output file is not copied. The file stays among the attempt's retained files, and a record refers
 //! to it.
 //!
-//! Titan 0.5.0 wrote version 1, which has no checksums, no references and no [`RecordHeader::End`].
+//! Titan 0.5.0 wrote version 1, which has no checksums, no references and no [`RecordHeader::End`]. In
+//! versions 1 and 2, an outcome is an [`OldOutcomeMessage`].
 
 use std::ops::Range;
 
 use serde::{Deserialize, Serialize};
 use titan_proto::capture::HEADER_BYTES;
+use titan_proto::command::ProcessExit;
+use titan_proto::failure::FailureReason;
 use titan_proto::id::{AttemptId, TaskId};
-use titan_proto::message::ToManager;
+use titan_proto::message::{AttemptOutcome, FailureCause, ResultSummary, ToManager};
 
 /// The first bytes of the file. The last one is the version of the format.
-pub(super) const MAGIC: &[u8; 8] = b"TITANRS2";
-pub(super) const VERSION_1_MAGIC: &[u8; 8] = b"TITANRS1";
+pub(super) const MAGIC: &[u8; 8] = b"TITANRS3";
 
 pub(super) const COMPLETE_EXTENSION: &str = "complete";
 pub(super) const PARTIAL_EXTENSION: &str = "partial";
@@ -27,7 +29,7 @@ pub(super) const PARTIAL_EXTENSION: &str = "partial";
 pub(super) const MAX_DATA_BYTES: usize = 1 << 20;
 
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) enum RecordHeader {
+pub(super) enum RecordHeader<Message = ToManager> {
     /// The next `length` bytes of an attempt's result, which start at `offset`.
     Output { attempt: AttemptId, offset: u64, length: u32 },
     /// The next `length` bytes of an attempt's checkpoint.
@@ -40,7 +42,7 @@ pub(super) enum RecordHeader {
         task: TaskId,
         /// Offset of the first stored byte of the result. The manager has received all earlier ones.
         first_offset: u64,
-        outcome_message: ToManager,
+        outcome_message: Message,
         notices: Vec<ToManager>,
         /// The build that computed the result of a kernel task. Another build might have computed other bits.
         kernel_build: Option<String>,
@@ -49,6 +51,30 @@ pub(super) enum RecordHeader {
     OutputFile { attempt: AttemptId, offset: u64, extent: OutputFileExtent, crc: u32 },
     /// The last record of the file.
     End,
+}
+
+/// [`ToManager::Finished`] without the kind of a failure. The first field is the position of that variant.
+#[derive(Deserialize)]
+pub(super) struct OldOutcomeMessage(u32, AttemptId, OldOutcome, Option<ProcessExit>);
+
+#[derive(Deserialize)]
+enum OldOutcome {
+    Completed(ResultSummary),
+    Failed(String, FailureCause, Option<ResultSummary>),
+    Cancelled,
+}
+
+impl From<OldOutcomeMessage> for ToManager {
+    fn from(OldOutcomeMessage(_variant, attempt, outcome, process): OldOutcomeMessage) -> Self {
+        let outcome = match outcome {
+            OldOutcome::Completed(summary) => AttemptOutcome::Completed(summary),
+            OldOutcome::Failed(message, cause, result) => {
+                AttemptOutcome::Failed { reason: FailureReason::from_old_message(&message), cause, result }
+            }
+            OldOutcome::Cancelled => AttemptOutcome::Cancelled,
+        };
+        Self::Finished { attempt, outcome, process }
+    }
 }
 
 /// The part of a result that carries the content of one output file, as a series of capture records.

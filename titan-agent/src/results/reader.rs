@@ -7,13 +7,14 @@ use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
+use serde::de::DeserializeOwned;
 use titan_fs::{as_path, error_with_path};
 use titan_proto::capture::{CaptureChannel, encode_header};
 use titan_proto::codec;
 use titan_proto::id::AttemptId;
 use titan_proto::message::{ResultSummary, ToManager};
 
-use super::format::{COMPLETE_EXTENSION, MAGIC, MAX_DATA_BYTES, OutputFileExtent, RecordHeader, VERSION_1_MAGIC};
+use super::format::{COMPLETE_EXTENSION, MAGIC, MAX_DATA_BYTES, OldOutcomeMessage, OutputFileExtent, RecordHeader};
 use crate::core::UnacknowledgedAttempt;
 use crate::files::retained::AttemptKey;
 
@@ -67,8 +68,14 @@ impl ResultFile {
         let result_file = Self { path, file };
         let mut attempts = Vec::new();
         let result = match read_range(&result_file.file, 0..MAGIC.len() as u64) {
-            Ok(magic) if magic == MAGIC || magic == VERSION_1_MAGIC => {
-                result_file.list_attempts(/* has_checksums */ magic == MAGIC, &mut attempts)
+            Ok(magic) if magic == b"TITANRS1" => {
+                result_file.list_attempts::<OldOutcomeMessage>(/* has_checksums */ false, &mut attempts)
+            }
+            Ok(magic) if magic == b"TITANRS2" => {
+                result_file.list_attempts::<OldOutcomeMessage>(/* has_checksums */ true, &mut attempts)
+            }
+            Ok(magic) if magic == MAGIC => {
+                result_file.list_attempts::<ToManager>(/* has_checksums */ true, &mut attempts)
             }
             Ok(magic) if magic.split_last().is_some_and(is_later_magic) => return None,
             Ok(_) => Err(damaged("it is not a results file")),
@@ -89,7 +96,11 @@ impl ResultFile {
         read_range(&self.file, data.range).and_then(verify).map_err(|error| error_with_path(&self.path, &error))
     }
 
-    fn list_attempts(&self, has_checksums: bool, attempts: &mut Vec<StoredAttempt>) -> io::Result<()> {
+    fn list_attempts<Message: DeserializeOwned + Into<ToManager>>(
+        &self,
+        has_checksums: bool,
+        attempts: &mut Vec<StoredAttempt>,
+    ) -> io::Result<()> {
         let file_bytes = self.file.metadata()?.len();
         let mut position = MAGIC.len() as u64;
         let mut next_range = |length: u32| {
@@ -103,7 +114,7 @@ impl ResultFile {
             let header = read_range(&self.file, next_range(number(0).unwrap_or_default()))?;
             verify_crc(number(1), crc32fast::hash(&header))?;
             let mut next_data = |length| StoredData { range: next_range(length), crc: number(2) };
-            let (attempt, part) = match codec::decode(&header).map_err(io::Error::other)? {
+            let (attempt, part) = match codec::decode::<RecordHeader<Message>>(&header).map_err(io::Error::other)? {
                 RecordHeader::Output { attempt, offset, length } => {
                     (attempt, StoredPart::Output { offset, data: next_data(length) })
                 }
@@ -117,6 +128,7 @@ impl ResultFile {
                     (attempt, StoredPart::CheckpointEnd(length_and_crc))
                 }
                 RecordHeader::Finished { attempt, task, first_offset, outcome_message, notices, kernel_build } => {
+                    let outcome_message = outcome_message.into();
                     let mut parts = parts.remove(&attempt).unwrap_or_default();
                     if result_summary(&outcome_message).is_none() {
                         // The manager discards such an attempt's output, so its files were not kept.
@@ -148,7 +160,7 @@ impl ResultFile {
 }
 
 fn is_later_magic((version, name): (&u8, &[u8])) -> bool {
-    MAGIC.starts_with(name) && (b'3'..=b'9').contains(version)
+    MAGIC.starts_with(name) && (b'4'..=b'9').contains(version)
 }
 
 /// Returns the summary of the result that precedes an outcome, if the manager uses that result.

@@ -114,7 +114,7 @@ fn mentions_any(error_line: &str, phrases: &[&str]) -> bool {
 fn module_hint(batch: &Batch, job: &Job, example: &FailureExample) -> Option<String> {
     let module = example.stderr.lines().rev().find_map(missing_module)?;
     let venv = LocalVenv::find(&batch.root).filter(|venv| venv.has_module(module))?;
-    let advice = match (job.has_venv, &batch.kind) {
+    let advice = match (job.environment.has_venv(), &batch.kind) {
         (true, _) => "add its package to the project's dependencies or to a default dependency group",
         (false, BatchKind::File(_)) => "set venv = true",
         (false, _) => "add --venv",

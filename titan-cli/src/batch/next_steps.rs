@@ -102,7 +102,7 @@ impl FinalReport<'_> {
 
     fn requests_memory(&self, task: TaskId) -> bool {
         let job = self.presenter.batch.jobs.get(task.job.0 as usize).filter(|job| job.service.is_none());
-        job.is_some_and(|job| job.request.memory_bytes > 0 || !job.limits.memory.is_empty())
+        job.is_some_and(|job| job.limits.request.memory_bytes > 0 || !job.limits.templates.memory.is_empty())
     }
 
     fn find_next_step(&self, task: TaskId, reason: &FailureReason) -> NextStep {

@@ -85,5 +85,5 @@ impl ExceededLimit {
 /// Returns the limits of a task, or `None` if they are invalid.
 pub(super) fn row_limits(job: &Job, task_index: u32, values: &[Vec<u8>]) -> Option<RowLimits> {
     let position = if let JobValues::Array(array) = &job.values { array.position(task_index) } else { task_index };
-    job.row_limits(values, u64::from(position) + 1).ok()
+    job.limits.for_row(values, u64::from(position) + 1).ok()
 }

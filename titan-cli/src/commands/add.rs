@@ -66,7 +66,7 @@ pub(super) fn run(args: &AddArgs) -> Result<u8, CliError> {
         return Err(add_error_context(Error::usage("the input has no values")).into());
     }
     for (row_number, values) in (1..).zip(&rows) {
-        batch.jobs[0].row_limits(values, row_number).map_err(|error| add_error_context(error.into()))?;
+        batch.jobs[0].limits.for_row(values, row_number).map_err(|error| add_error_context(error.into()))?;
     }
     handle.add_values(OPERATION, &batch, &rows)?;
     args.target.print_confirmation(&handle, "add", &format!("added {}", pluralize(rows.len() as u64, "task")))

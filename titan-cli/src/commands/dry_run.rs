@@ -66,10 +66,10 @@ pub(super) fn print_hosts(batch: &Batch) {
 /// Prints the number and size of the input files that all tasks of a job share. With `--sync`, also lists each file
 /// that would be uploaded.
 pub(super) fn print_shared_inputs(batch: &Batch, job: &Job) -> Result<(), CliError> {
-    if CondaRequest::for_job(&batch.root, job)?.is_some() && !job.conda.is_empty() {
-        print_stderr(&format!("  conda environment: {}", printable(&job.conda.join(" "))));
+    if CondaRequest::for_job(&batch.root, job)?.is_some() && !job.environment.conda.is_empty() {
+        print_stderr(&format!("  conda environment: {}", printable(&job.environment.conda.join(" "))));
     }
-    if job.has_venv {
+    if job.environment.has_venv() {
         print_stderr(&format!(
             "  Python environment: from {}",
             PythonDependencies::for_job(&batch.root, job)?.main_file_name()
@@ -154,10 +154,10 @@ pub(super) fn describe_rerun_policy(policy: RerunPolicy) -> &'static str {
 
 /// Prints what a task requests, unless its job has fixed limits.
 pub(super) fn print_limits(label: &str, job: &Job, values: &[Vec<u8>], task_number: u64) {
-    if job.limits.is_empty() {
+    if job.limits.templates.is_empty() {
         return;
     }
-    let RowLimits { cpus, memory_sizes_bytes, timeout_ms } = match job.row_limits(values, task_number) {
+    let RowLimits { cpus, memory_sizes_bytes, timeout_ms } = match job.limits.for_row(values, task_number) {
         Ok(limits) => limits,
         Err(error) => return print_stderr(&format!("{label}: {error}")),
     };

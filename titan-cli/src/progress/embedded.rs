@@ -39,7 +39,7 @@ impl CapacityEvents {
         let on_demand_slots = batch.cluster.hosts.iter().map(|host| host.pool().map(|_| host.guessed_slots()));
         Some(Self {
             batch_id: batch_id.to_owned(),
-            request: job.request.clone(),
+            request: job.limits.request.clone(),
             on_demand_slots: on_demand_slots.collect(),
             last_event: String::new(),
         })

@@ -235,21 +235,21 @@ impl Command {
     /// Reserves CPU cores for each task and pins the task to them.
     #[must_use]
     pub fn cpus(mut self, cpus: u32) -> Self {
-        self.builder.job.request.cpus = cpus;
+        self.builder.job.limits.request.cpus = cpus;
         self
     }
 
     /// Reserves memory for each task. A task that exceeds this limit is killed.
     #[must_use]
     pub fn memory_bytes(mut self, bytes: u64) -> Self {
-        self.builder.job.request.memory_bytes = bytes;
+        self.builder.job.limits.request.memory_bytes = bytes;
         self
     }
 
     /// Sets the maximum run time of a task. A task that runs longer is killed.
     #[must_use]
     pub fn timeout(mut self, timeout: Duration) -> Self {
-        self.builder.job.timeout = Some(timeout);
+        self.builder.job.limits.timeout = Some(timeout);
         self
     }
 
@@ -399,7 +399,7 @@ mod tests {
     #[test]
     fn idempotent_allows_no_speculation() {
         let job = Command::new("x").idempotent().into_job().unwrap();
-        assert_eq!((job.rerun, job.is_idempotent), (None, true));
+        assert_eq!(job.rerun, titan_spec::batch::Rerun::Idempotent);
     }
 
     #[test]

@@ -14,6 +14,7 @@ use titan_manager::{
     AttemptEnd, EndCause, FinishReason, HostId, Manager, ManagerConfig, ManagerEffect, ManagerEvent, ManagerRecord,
     StartedAttempt,
 };
+use titan_proto::failure::{FailureKind, FailureReason};
 use titan_proto::id::TaskId;
 use titan_proto::message::ResultSummary;
 use titan_proto::time::Timestamp;
@@ -274,14 +275,20 @@ impl<'a> BatchCore<'a> {
     fn on_outputs_committed(&mut self, task: TaskId, result: io::Result<Option<String>>) {
         self.pending_output_commits -= 1;
         let error = match result {
-            Ok(collision) => return self.push_event(ManagerEvent::Committed { task, error: collision }),
+            Ok(collision) => {
+                let error = collision.map(|message| FailureReason::new(FailureKind::OutputCollision, message));
+                return self.push_event(ManagerEvent::Committed { task, error });
+            }
             Err(error) => error,
         };
         if is_disk_unwritable(&error) {
             self.journal.report_storage_failure(&error);
         }
         if !self.sinks.can_deliver_later {
-            self.push_event(ManagerEvent::Committed { task, error: Some(format!("cannot write output {error}")) });
+            self.push_event(ManagerEvent::Committed {
+                task,
+                error: Some(format!("cannot write output {error}").into()),
+            });
         }
         self.record_delivery_error(error);
     }

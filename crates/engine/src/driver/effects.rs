@@ -110,7 +110,7 @@ impl BatchDriver<'_> {
             }
 
             Err(error) => {
-                self.core.push_event(ManagerEvent::StagingFailed { worker, attempt, reason: error.to_string() });
+                self.core.push_event(ManagerEvent::StagingFailed { worker, attempt, reason: error.into() });
             }
         }
     }
@@ -304,7 +304,7 @@ impl BatchDriver<'_> {
                 }
 
                 Err(error) => {
-                    self.core.push_event(ManagerEvent::StagingFailed { worker, attempt, reason: error.to_string() });
+                    self.core.push_event(ManagerEvent::StagingFailed { worker, attempt, reason: error.into() });
                 }
             },
         }

@@ -141,7 +141,11 @@ impl ResultStore for ResultWriter {
             _ if !is_intact => AttemptOutcome::failed("the downloaded result is corrupt"),
             // Attach the result to the failure, so that the task's output is still printed.
             (AttemptOutcome::Completed(_), Some(Err(error @ OutputCheckError::LimitExceeded))) => {
-                AttemptOutcome::Failed { reason: error.to_string(), cause: FailureCause::Task, result: Some(summary) }
+                AttemptOutcome::Failed {
+                    reason: error.to_string().into(),
+                    cause: FailureCause::Task,
+                    result: Some(summary),
+                }
             }
             (AttemptOutcome::Completed(_), Some(Err(error))) => AttemptOutcome::host_unsuitable(error.to_string()),
             (outcome, _) => outcome,

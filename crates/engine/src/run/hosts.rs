@@ -147,7 +147,7 @@ impl<'a> PreparedBatch<'a> {
             max_result_bytes: self.max_result_bytes(),
             max_cache_bytes: titan_blobs::store::DEFAULT_MAX_BYTES,
             reports_load: config.max_load.is_some() || config.min_free_memory_bytes.is_some(),
-            reports_gpus: self.batch.jobs.iter().any(|job| job.request.gpu_thousandths > 0),
+            reports_gpus: self.batch.jobs.iter().any(|job| job.limits.request.gpu_thousandths > 0),
             next_worker_id: Arc::new(AtomicU32::new(0)),
             port_resources: self
                 .batch

@@ -38,7 +38,7 @@ impl Consumers {
         let jobs = || (0..).map(JobId).zip(&batch.jobs);
         let ids: BTreeMap<&str, JobId> = jobs().map(|(id, job)| (job.name.as_str(), id)).collect();
         let find_all = |names: &Vec<String>| names.iter().map(|name| ids.get(name.as_str()).copied()).collect();
-        Self(jobs().filter_map(|(id, job)| Some((id, find_all(job.temporary_for.as_ref()?)))).collect())
+        Self(jobs().filter_map(|(id, job)| Some((id, find_all(job.derived.temporary_for.as_ref()?)))).collect())
     }
 
     /// Returns the consumers of `job` that are in the batch.
@@ -65,7 +65,7 @@ pub(super) fn absent_inputs(task: TaskId, tasks: &dyn JobTasks, versions: &Share
 pub(super) fn absent_inputs_of_job(batch: &Batch, job: JobId, versions: &SharedVersionIndex) -> BTreeSet<TaskId> {
     let (reader, versions) = (&batch.jobs[job.0 as usize], versions.lock());
     let may_be_read = |producer: &&JobId| {
-        let Some(consumers) = &batch.jobs[producer.0 as usize].temporary_for else { return false };
+        let Some(consumers) = &batch.jobs[producer.0 as usize].derived.temporary_for else { return false };
         // Without declared files, the rows determine which files a command names.
         consumers.contains(&reader.name) || !reader.has_files()
     };
@@ -99,7 +99,7 @@ impl PreparedBatch<'_> {
 
     /// Reopens the completed tasks whose temporary outputs an unfinished task needs, if the project lacks them.
     pub(super) fn reopen_needed_producers(&mut self) {
-        if self.recovered.is_cancel_requested || self.batch.jobs.iter().all(|job| job.temporary_for.is_none()) {
+        if self.recovered.is_cancel_requested || self.batch.jobs.iter().all(|job| job.derived.temporary_for.is_none()) {
             return;
         }
         // The leader of a detached batch has only a part of the project.

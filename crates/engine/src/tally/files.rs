@@ -302,7 +302,7 @@ fn outdated_warning(directory: &Path, batch: &Batch, history: &BatchHistory) -> 
     let jobs = outdated_jobs(history, batch);
     let job_names: Vec<Vec<u8>> = jobs.iter().map(|job| batch.jobs[job.0 as usize].name.clone().into_bytes()).collect();
     // The temporary outputs that `--only` would need have been removed.
-    let has_temporary_jobs = batch.jobs.iter().any(|job| job.temporary_for.is_some());
+    let has_temporary_jobs = batch.jobs.iter().any(|job| job.derived.temporary_for.is_some());
     let option = if has_temporary_jobs { "--force" } else { "--only" };
     let command = hints::rerun_command(directory, batch, option, &batch.jobs[jobs.first()?.0 as usize].name)?;
     let other_jobs_note = if job_names.len() > 1 { "; then do the same for the other jobs" } else { "" };

@@ -22,7 +22,7 @@ use titan_launch::LaunchErrorKind;
 use titan_manager::journal::HostTraffic;
 use titan_manager::{HostId, ManagerReport, TaskCounts};
 use titan_proto::message::TransferReport;
-use titan_spec::batch::{Batch, BatchKind, Job};
+use titan_spec::batch::{Batch, BatchKind, Job, Rerun};
 use titan_store::host_status::HostStatus;
 
 use crate::driver::ManagerView;
@@ -57,7 +57,7 @@ pub struct BatchTally {
 }
 
 fn idempotence_option(batch: &Batch, job: &Job) -> Option<&'static str> {
-    if !job.is_command() || job.service.is_some() || job.rerun.is_some() || job.is_idempotent {
+    if !job.is_command() || job.service.is_some() || job.rerun != Rerun::Unspecified {
         return None;
     }
     match batch.kind {

@@ -258,7 +258,7 @@ pub fn task_files(job: &Job, values: &[Vec<u8>], number: u64, runs_in_scratch: b
             InputSpec::JobOutputs(other_job) => files.input_jobs.push(*other_job),
             InputSpec::PartnerOutputs { dependency_index } => files.input_joins.push(*dependency_index),
             _ => {
-                let inputs = input.expand(values, number, &job.project_dir)?;
+                let inputs = input.expand(values, number, &job.derived.project_dir)?;
                 if let JobValues::Deferred(array) = &job.values
                     && array.was_unread_at_upload
                     && input.source().is_some_and(|path| path.is_optional && !array.can_expand(path))
@@ -281,7 +281,7 @@ pub fn task_files(job: &Job, values: &[Vec<u8>], number: u64, runs_in_scratch: b
         return Err(TaskError::UnknownChunk);
     }
     for output in &job.outputs {
-        files.outputs.extend(output.outputs(values, number, &job.project_dir)?);
+        files.outputs.extend(output.outputs(values, number, &job.derived.project_dir)?);
     }
     for input in job.appended_inputs(values, number, &files.outputs) {
         if files.inputs.iter().all(|declared| declared.task_path() != input.task_path()) {

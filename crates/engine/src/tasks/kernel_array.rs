@@ -81,7 +81,7 @@ impl KernelArray {
             kernel: find_kernel(kernel).map_err(KernelJobError::at("kernel"))?,
             options: options.clone(),
             output_template: job.outputs.first().cloned().unwrap_or_default(),
-            project_dir: job.project_dir.clone(),
+            project_dir: job.derived.project_dir.clone(),
             timeout_ms: timeout_ms(job),
             tasks_per_run: 1,
             first_run_params: Vec::new(),

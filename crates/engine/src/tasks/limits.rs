@@ -19,7 +19,7 @@ struct CommandLimits {
 
 /// Returns the source of a job's limits, or `None` if they are fixed.
 pub(super) fn source(batch: &Batch, tasks: &Arc<CommandTasks>) -> Option<SharedRowLimits> {
-    if tasks.job.limits.is_empty() {
+    if tasks.job.limits.templates.is_empty() {
         return None;
     }
     let limits = CommandLimits { tasks: Arc::clone(tasks), longest_allocation: longest_allocation(batch) };
@@ -35,13 +35,13 @@ pub(crate) fn longest_allocation(batch: &Batch) -> Option<(Duration, String)> {
 
 impl RowLimitSource for CommandLimits {
     fn rows_differ(&self) -> bool {
-        self.tasks.job.limits.has_placeholders()
+        self.tasks.job.limits.templates.has_placeholders()
     }
 
     fn limits(&self, index: u32, added_values: Option<&[Vec<u8>]>) -> Result<RowLimits, RowError> {
         let values = added_values.map(<[_]>::to_vec).or_else(|| self.tasks.substitution_values(index));
         let values = values.ok_or(RowError::UnknownValues)?;
-        let limits = self.tasks.job.row_limits(&values, self.tasks.number(index));
+        let limits = self.tasks.job.limits.for_row(&values, self.tasks.number(index));
         let limits = limits.map_err(|error| RowError::InvalidValue(error.to_string()))?;
         let timeout = Duration::from_millis(limits.timeout_ms);
         match &self.longest_allocation {

@@ -9,7 +9,7 @@
 //! - [`spec`]: builds the specification of a job for the manager and the agents.
 //! - `limits`: the cores, memory and timeout of each row.
 //! - [`rerun`]: decides whether the attempts of a task may overlap.
-//! - [`signature`]: what `--reuse` recognizes the task of a command by.
+//! - [`signature`]: what `--reuse` recognizes the task of a command by. `service_identity`: the same for a service.
 //! - [`inputs`]: lists the input files to upload when a batch is detached.
 //! - [`rows`]: reads the rows of a job that fans out over other jobs' outputs.
 //! - [`feed`]: reads values as more tasks are needed.
@@ -25,6 +25,7 @@ pub(crate) mod limits;
 pub mod parts;
 mod rerun;
 pub(crate) mod rows;
+mod service_identity;
 mod signature;
 pub mod spec;
 pub(crate) mod table;
@@ -40,6 +41,7 @@ use titan_project::files::{InputError, TaskFiles};
 use titan_project::reuse::TaskSignature;
 use titan_proto::codec;
 use titan_proto::command::CommandArg;
+use titan_proto::failure::{FailureKind, FailureReason};
 use titan_proto::files::BlobId;
 use titan_proto::message::TaskPayload;
 use titan_spec::batch::TaskArray;
@@ -76,6 +78,18 @@ pub enum TaskError {
 }
 
 impl Diagnostic for TaskError {}
+
+impl From<TaskError> for FailureReason {
+    fn from(error: TaskError) -> Self {
+        let is_collision = |error: &InputError| matches!(error, InputError::SameDestination { .. });
+        let kind = match &error {
+            TaskError::Input(error) if is_collision(error) => FailureKind::InputCollision,
+            TaskError::Snapshot(error) if is_collision(error) => FailureKind::InputCollision,
+            _ => FailureKind::Other,
+        };
+        Self::new(kind, error.to_string())
+    }
+}
 
 /// Provides the data for each task of one job, by task index.
 pub trait JobTasks: Send + Sync {

@@ -1,7 +1,7 @@
 //! Decides whether two attempts of a job's task may overlap.
 
 use titan_manager::{RerunPolicy, ServiceState};
-use titan_spec::batch::{Job, JobValues};
+use titan_spec::batch::{Job, JobValues, Rerun};
 
 /// Returns the rerun policy of a job, which determines when a new attempt may start while an earlier one may still be
 /// running: if the earlier one is merely slow (`Anytime`), if its host is unresponsive (`Unresponsive`), or never
@@ -13,15 +13,15 @@ pub(super) fn policy(job: &Job) -> RerunPolicy {
         return if is_replaceable { RerunPolicy::Unresponsive } else { RerunPolicy::Lost };
     }
     let allowed_policy = match job.rerun {
-        Some(explicit_policy) => explicit_policy,
+        Rerun::Policy(explicit_policy) => explicit_policy,
         // A kernel has no side effects. A command may have any, whatever files it declares.
-        None if !job.is_command() => RerunPolicy::Anytime,
-        None if job.is_idempotent => RerunPolicy::Unresponsive,
-        None => RerunPolicy::Lost,
+        _ if !job.is_command() => RerunPolicy::Anytime,
+        Rerun::Idempotent => RerunPolicy::Unresponsive,
+        Rerun::Unspecified => RerunPolicy::Lost,
     };
     // A speculative attempt (a duplicate of a slow one) would take a GPU from other tasks, or write the same
     // checkpoint.
-    let is_speculation_costly = job.request.gpu_thousandths > 0 || job.checkpoint.is_some();
+    let is_speculation_costly = job.limits.request.gpu_thousandths > 0 || job.checkpoint.is_some();
     if allowed_policy == RerunPolicy::Anytime && is_speculation_costly {
         RerunPolicy::Unresponsive
     } else {

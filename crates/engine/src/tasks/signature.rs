@@ -7,7 +7,6 @@ use std::path::{Path, PathBuf};
 
 use titan_config::cluster::ConnectionMethod;
 use titan_config::templates::shell::words::{named_paths, substitute_variables};
-use titan_manager::ServiceState;
 use titan_manager::journal::{SignaturePart, WorkdirKind};
 use titan_project::files::named::NamedPaths;
 use titan_project::reuse::TaskSignature;
@@ -17,11 +16,10 @@ use titan_proto::id::JobId;
 use titan_spec::batch::translate::TaskCommand;
 use titan_spec::batch::{Batch, Job, JobValues, RunSpec, StdinSpec, Workdir};
 use titan_spec::paths::{path_from_bytes, path_to_bytes};
-use titan_spec::project_dir::ProjectDir;
 
 use super::command::CommandTasks;
 use super::spec::{required_services, workdir};
-use super::{JobTasks, hash_identity};
+use super::{JobTasks, hash_identity, service_identity};
 
 /// The variables that a task's shell sets itself.
 const SHELL_VARIABLES: [&[u8]; 4] = [b"_", b"OLDPWD", b"PWD", b"SHLVL"];
@@ -50,7 +48,7 @@ pub(super) struct Signer {
 
 impl Signer {
     pub(super) fn new(batch: &Batch, job: &Job) -> Self {
-        let services: Vec<Job> = required_services(batch, job).map(signed_service).collect();
+        let services: Vec<&Job> = required_services(batch, job).collect();
         let is_synced_input =
             |other: &JobId| job.sync.is_some() && batch.jobs.get(other.0 as usize).is_some_and(Job::has_output_files);
         let mut producers: BTreeSet<JobId> =
@@ -70,9 +68,9 @@ impl Signer {
             host_variables.entry(name.clone().into()).or_default().insert(value.clone().into());
         }
         Self {
-            is_reusable: job.service.is_none() && services.iter().all(is_determined_by_definition),
-            services: services.iter().map(|service| (service.name.clone(), hash_service(service))).collect(),
-            legacy_services_hash: (!services.is_empty()).then(|| hash_identity(&services)),
+            is_reusable: job.service.is_none() && services.iter().all(|service| is_determined_by_definition(service)),
+            services: services.iter().map(|service| (service.name.clone(), service_identity::hash(service))).collect(),
+            legacy_services_hash: (!services.is_empty()).then(|| service_identity::hash_for_format_5(&services)),
             workdir: match workdir(batch, job) {
                 TaskWorkdir::Path(_) => WorkdirKind::Project,
                 TaskWorkdir::Inherited => WorkdirKind::Host,
@@ -236,20 +234,6 @@ impl Signer {
 
 fn file_name(path: &str) -> &str {
     path.rsplit('/').next().unwrap_or(path)
-}
-
-/// Returns a service as signatures cover it. Adding `stateful = false` changes nothing that a task sees.
-fn signed_service(service: &Job) -> Job {
-    let mut service = service.clone();
-    if let Some(settings) = service.service.as_mut().filter(|settings| settings.state == ServiceState::Undeclared) {
-        settings.state = ServiceState::Stateless;
-    }
-    service
-}
-
-/// Omits the dependencies, whose IDs change if other jobs are added or left out, and the project's location.
-fn hash_service(service: &Job) -> BlobId {
-    hash_identity(&Job { dependencies: Vec::new(), project_dir: ProjectDir::default(), ..service.clone() })
 }
 
 /// Returns true if a service's behavior depends only on its entry in the batch file, not on state or input files.

@@ -123,7 +123,7 @@ fn common_job_spec(
     JobSpec {
         retries: job.retries.or(scheduler.retries).unwrap_or(default_retries),
         retry_delay: job.retry_wait.or(scheduler.retry_wait),
-        request: job.request.clone(),
+        request: job.limits.request.clone(),
         rerun: rerun::policy(job),
         priority: job.priority,
         dependencies: job.dependencies.clone(),
@@ -162,16 +162,16 @@ fn prepare_command_job(batch: &Batch, job: &Job, scheduler: &Scheduler, batch_di
         project: job.sync.as_ref().map(|_| project_id(&batch.root)),
         // Set later, from the batch's snapshot.
         environment: None,
-        gpu_thousandths: job.request.gpu_thousandths,
+        gpu_thousandths: job.limits.request.gpu_thousandths,
         workdir,
         timeout_ms: timeout_ms(job),
         kill_after_ms: saturating_millis(
             job.service.as_ref().map_or(batch.settings.kill_after, |service| service.stop_timeout),
         ),
         nice: job.nice,
-        cpus: job.request.cpus,
-        memory_bytes: job.request.memory_bytes,
-        resources: job.request.resources.iter().map(|(name, count)| (name.clone(), *count)).collect(),
+        cpus: job.limits.request.cpus,
+        memory_bytes: job.limits.request.memory_bytes,
+        resources: job.limits.request.resources.iter().map(|(name, count)| (name.clone(), *count)).collect(),
         captures_output: !job.discards_output,
         service: job.service.as_ref().map(|service| Box::new(service.to_agent_config(job, !batch.cluster.is_local()))),
         required_services: required_service_names(batch, job),
@@ -226,8 +226,8 @@ fn setup_script(job: &Job) -> Option<Vec<u8>> {
         format!("unset PYTHONHOME; export VIRTUAL_ENV=\"${VENV_DIR_ENV}\" PATH=\"${VENV_DIR_ENV}/bin:$PATH\"; ");
     let enter_inputs_dir = format!("cd \"${SETUP_DIR_ENV}\" || exit; ");
     let prefix = [
-        (!job.conda.is_empty()).then_some(activate_conda),
-        job.has_venv.then_some(activate_venv),
+        (!job.environment.conda.is_empty()).then_some(activate_conda),
+        job.environment.has_venv().then_some(activate_venv),
         setup_runs_in_shared_inputs(job).then_some(enter_inputs_dir),
     ]
     .into_iter()
@@ -307,7 +307,7 @@ pub fn workdir(batch: &Batch, job: &Job) -> command::TaskWorkdir {
 
 /// Returns the timeout for a job's tasks in milliseconds, or 0 if there is none.
 pub(super) fn timeout_ms(job: &Job) -> u64 {
-    job.timeout.map_or(0, |timeout| saturating_millis(timeout).max(1))
+    job.limits.timeout.map_or(0, |timeout| saturating_millis(timeout).max(1))
 }
 
 fn saturating_millis(duration: Duration) -> u64 {

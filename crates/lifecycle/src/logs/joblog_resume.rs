@@ -11,7 +11,7 @@ use titan_config::text::{pluralize, printable, truncate_chars};
 use titan_config::values::ignore_warnings;
 use titan_manager::journal::{JournalEntry, RecoveredState};
 use titan_manager::{ManagerRecord, SavedState, TaskLifecycle, TaskOutcome};
-use titan_proto::failure::FailureReason;
+use titan_proto::failure::{FailureKind, FailureReason};
 use titan_proto::id::{JobId, TaskId};
 use titan_spec::batch::command_line::command_line;
 use titan_spec::batch::{Batch, Job, JobValues};
@@ -171,7 +171,8 @@ fn could_have_values(logged_command: &[u8], command: &[u8], values: &[Vec<u8>]) 
 
 fn skipped_record(task: TaskId, has_succeeded: bool) -> ManagerRecord {
     let state = if has_succeeded { TaskLifecycle::Completed } else { TaskLifecycle::Failed };
-    let reason = (!has_succeeded).then(|| FailureReason::decode("skipped: the job log lists it as failed"));
+    let reason =
+        (!has_succeeded).then(|| FailureReason::new(FailureKind::Inherited, "skipped: the job log lists it as failed"));
     let outcome = TaskOutcome { reason, ..TaskOutcome::without_attempt(task, state) };
     ManagerRecord::TaskFinished { outcome, summary: None }
 }

@@ -228,7 +228,7 @@ mod tests {
     }
 
     fn failed(number: u32, is_task_fault: bool) -> JournalEntry {
-        let reason = String::from("exit 1").into();
+        let reason = "exit 1".to_owned();
         entry(ManagerRecord::AttemptFailed { task: TASK, attempt: id(number), host: HOST, reason, is_task_fault })
     }
 

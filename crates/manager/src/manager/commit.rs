@@ -4,6 +4,7 @@
 
 use std::time::Duration;
 
+use titan_proto::failure::FailureReason;
 use titan_proto::id::{AttemptId, TaskId};
 
 use super::Manager;
@@ -20,7 +21,7 @@ impl Manager {
     }
 
     /// Completes a task whose commit has finished, or fails it if `error` is set.
-    pub(super) fn on_committed(&mut self, task: TaskId, error: Option<String>) {
+    pub(super) fn on_committed(&mut self, task: TaskId, error: Option<FailureReason>) {
         let Some(&result) = self.jobs.commits().get(&task) else { return };
         let Some(reason) = error else { return self.complete_task(result) };
         let AcceptedResult { host, process, .. } = result;
@@ -30,7 +31,7 @@ impl Manager {
         let report = ManagerReport::AttemptFailed {
             task,
             host,
-            reason: reason.clone(),
+            reason: reason.to_string(),
             attempt_number,
             max_attempts: attempt_number,
             retry_after,

@@ -24,12 +24,12 @@ impl Manager {
         &mut self,
         attempt_info: AttemptInfo,
         cause: FailureCause,
-        reason: &str,
+        reason: &FailureReason,
         has_result: bool,
     ) {
         let AttemptInfo { task, attempt, host, .. } = attempt_info;
         if let Some(memory_bytes) = self.jobs.next_memory_bytes(task, attempt)
-            && FailureReason::decode(reason).kind() == FailureKind::MemoryLimitExceeded
+            && reason.kind() == FailureKind::MemoryLimitExceeded
         {
             return self.rerun_with_memory(attempt_info, reason, memory_bytes);
         }
@@ -71,8 +71,7 @@ impl Manager {
             None => ManagerEffect::DiscardResult { attempt },
         });
         self.services.record_replica_failure(task, reason);
-        let record =
-            ManagerRecord::AttemptFailed { task, attempt, host, reason: FailureReason::decode(reason), is_task_fault };
+        let record = ManagerRecord::AttemptFailed { task, attempt, host, reason: reason.to_string(), is_task_fault };
         self.effects.extend([ManagerEffect::Record(record), ManagerEffect::Report(report)]);
         match final_error {
             Some(reason) => {
@@ -92,13 +91,13 @@ impl Manager {
 
     /// Gives a task more memory, after an attempt was killed for exceeding its limit. The user has planned for this, so
     /// it counts against neither the task nor the host.
-    fn rerun_with_memory(&mut self, attempt_info: AttemptInfo, reason: &str, memory_bytes: u64) {
+    fn rerun_with_memory(&mut self, attempt_info: AttemptInfo, reason: &FailureReason, memory_bytes: u64) {
         let AttemptInfo { task, attempt, host, .. } = attempt_info;
         let raise = MemoryRaise { memory_bytes, last_old_attempt: self.workers.newest_attempt(self.config.epoch) };
         self.jobs.remove_attempt(task, attempt);
         self.jobs.raise_memory(task, raise);
-        let record = ManagerRecord::MemoryRaised { task, attempt, host, reason: FailureReason::decode(reason), raise };
-        let report = ManagerReport::MemoryRaised { task, host, reason: reason.to_owned(), memory_bytes };
+        let record = ManagerRecord::MemoryRaised { task, attempt, host, reason: reason.to_string(), raise };
+        let report = ManagerReport::MemoryRaised { task, host, reason: reason.to_string(), memory_bytes };
         self.effects.extend([
             ManagerEffect::DiscardResult { attempt },
             ManagerEffect::Record(record),
@@ -119,7 +118,11 @@ impl Manager {
     }
 
     /// Records a failure that the task caused. Returns the report, and the task's final error if no retries remain.
-    fn record_task_failure(&mut self, attempt_info: AttemptInfo, reason: &str) -> (ManagerReport, Option<String>) {
+    fn record_task_failure(
+        &mut self,
+        attempt_info: AttemptInfo,
+        reason: &FailureReason,
+    ) -> (ManagerReport, Option<FailureReason>) {
         let AttemptInfo { task, host, process, .. } = attempt_info;
         let data_loss_reason = self.data_loss_reason(task);
         self.jobs[task].failures += 1;
@@ -137,13 +140,19 @@ impl Manager {
         let report = ManagerReport::AttemptFailed {
             task,
             host,
-            reason: reason.to_owned(),
+            reason: reason.to_string(),
             attempt_number,
             max_attempts,
             retry_after,
             process,
         };
-        let final_reason = data_loss_reason.map_or_else(|| reason.to_owned(), |loss| format!("{reason}; {loss}"));
+        let final_reason = data_loss_reason.map_or_else(
+            || reason.clone(),
+            |loss| {
+                let kind = if loss.kind() == FailureKind::Other { reason.kind() } else { loss.kind() };
+                FailureReason::new(kind, format!("{reason}; {loss}"))
+            },
+        );
         (report, (attempt_number >= max_attempts).then_some(final_reason))
     }
 
@@ -161,25 +170,25 @@ impl Manager {
         &mut self,
         attempt_info: AttemptInfo,
         cause: FailureCause,
-        reason: &str,
-    ) -> (ManagerReport, Option<String>) {
+        reason: &FailureReason,
+    ) -> (ManagerReport, Option<FailureReason>) {
         let AttemptInfo { task, host, .. } = attempt_info;
         // The queue groups jobs that can run on the same hosts into a class. A job must leave that class once it
         // excludes a host.
         if cause == FailureCause::Setup {
-            let is_newly_excluded = self.jobs.exclude_host(task.job, host, reason.to_owned());
+            let is_newly_excluded = self.jobs.exclude_host(task.job, host, reason.to_string());
             if is_newly_excluded {
                 self.queue.assign_unique_class(task.job);
             }
         }
         self.retries.record_host_failure(attempt_info, (cause != FailureCause::Setup).then_some(reason));
         let report = if cause == FailureCause::Setup {
-            self.save_state(SavedState::JobExcluded { job: task.job, host, reason: reason.to_owned() });
+            self.save_state(SavedState::JobExcluded { job: task.job, host, reason: reason.to_string() });
             self.queue.request_schedulability_check();
-            ManagerReport::SetupFailed { task, host, reason: reason.to_owned() }
+            ManagerReport::SetupFailed { task, host, reason: reason.to_string() }
         } else {
-            self.save_state(SavedState::TaskExcluded { task, host, reason: reason.to_owned() });
-            ManagerReport::HostExcluded { task, host, reason: reason.to_owned() }
+            self.save_state(SavedState::TaskExcluded { task, host, reason: reason.clone() });
+            ManagerReport::HostExcluded { task, host, reason: reason.to_string() }
         };
         (report, (self.jobs.is_pending(task) && self.is_unschedulable(task)).then(|| self.unschedulable_reason(task)))
     }
@@ -236,7 +245,7 @@ impl Manager {
     /// avoid hosts that the other tasks can use.
     pub(super) fn enqueue_or_delay(&mut self, task: TaskId) {
         if let Some(error) = self.jobs.row_error(task) {
-            return self.fail_task(task, error.to_string(), None);
+            return self.fail_task(task, error.into(), None);
         }
         let is_delayed = self.retries.try_delay(task);
         // The task may have been queued while its previous attempt was still live.

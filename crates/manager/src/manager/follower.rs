@@ -39,9 +39,9 @@ impl Manager {
             }
             ManagerRecord::AttemptFailed { task, host, reason, is_task_fault, .. } if self.is_pending(*task) => {
                 let report = if *is_task_fault {
-                    self.record_replicated_failure(*task, *host, reason.to_string())
+                    self.record_replicated_failure(*task, *host, reason.clone())
                 } else {
-                    ManagerReport::HostExcluded { task: *task, host: *host, reason: reason.to_string() }
+                    ManagerReport::HostExcluded { task: *task, host: *host, reason: reason.clone() }
                 };
                 return self.effects.extend([ManagerEffect::Record(record), ManagerEffect::Report(report)]);
             }
@@ -49,7 +49,7 @@ impl Manager {
                 let report = ManagerReport::MemoryRaised {
                     task: *task,
                     host: *host,
-                    reason: reason.to_string(),
+                    reason: reason.clone(),
                     memory_bytes: raise.memory_bytes,
                 };
                 return self.effects.extend([ManagerEffect::Record(record), ManagerEffect::Report(report)]);

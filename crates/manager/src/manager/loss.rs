@@ -9,6 +9,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use titan_proto::failure::FailureReason;
 use titan_proto::id::{AttemptId, TaskId};
 
 use super::Manager;
@@ -121,7 +122,7 @@ impl Manager {
                         self.reschedule(task);
                         requeued_count += 1;
                     }
-                    LossResponse::Fail(reason) => self.fail_task(task, reason, None),
+                    LossResponse::Fail(reason) => self.fail_task(task, reason.into(), None),
                 }
             }
             if phase == AttemptPhase::Running {
@@ -218,21 +219,21 @@ impl Manager {
     }
 
     /// Returns why a task that has just lost an attempt must not run again, if so.
-    fn fatal_loss_reason(&self, task: TaskId) -> Option<String> {
+    fn fatal_loss_reason(&self, task: TaskId) -> Option<FailureReason> {
         if !self.jobs.is_pending(task) {
             return None;
         }
         // A replica of a retired service does not restart, so any output files that it had yet to send are lost.
         if self.services.is_retired(task.job) && self.jobs[task.job].spec.commits_outputs {
-            return Some(OUTPUTS_LOST_REASON.to_owned());
+            return Some(OUTPUTS_LOST_REASON.into());
         }
         let losses = self.jobs[task].losses;
         let noun = if losses == 1 { "attempt" } else { "attempts" };
-        (losses >= self.config.crash_limit).then(|| format!("the task lost its agent on {losses} {noun}"))
+        (losses >= self.config.crash_limit).then(|| format!("the task lost its agent on {losses} {noun}").into())
     }
 
     /// Fails a task, unless it is a replica that a rolling update may still replace.
-    pub(super) fn fail_or_suspend(&mut self, task: TaskId, reason: String) {
+    pub(super) fn fail_or_suspend(&mut self, task: TaskId, reason: FailureReason) {
         let is_suspended = self.try_suspend_replica(task, &reason);
         if !is_suspended {
             self.services.record_permanent_failure(task, &reason);

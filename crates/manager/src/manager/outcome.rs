@@ -264,7 +264,7 @@ impl Manager {
             }
             AttemptOutcome::Cancelled if is_cancellation_expected => return self.discard_and_reschedule(attempt_info),
             AttemptOutcome::Cancelled => {
-                (FailureCause::Task, "the agent cancelled the task unexpectedly".to_owned(), false)
+                (FailureCause::Task, "the agent cancelled the task unexpectedly".into(), false)
             }
             AttemptOutcome::Failed { reason, cause, result } => (cause, reason, result.is_some()),
         };
@@ -352,7 +352,7 @@ impl Manager {
         self.effects.push(ManagerEffect::Report(ManagerReport::Completed { task, attempt, host, run_time, process }));
     }
 
-    pub(super) fn fail_task(&mut self, task: TaskId, reason: String, accepted_attempt: Option<AttemptInfo>) {
+    pub(super) fn fail_task(&mut self, task: TaskId, reason: FailureReason, accepted_attempt: Option<AttemptInfo>) {
         self.finish_and_deliver(task, TaskState::Failed, accepted_attempt, Some(reason), None);
     }
 
@@ -362,7 +362,7 @@ impl Manager {
     }
 
     pub(super) fn cancel_task(&mut self, task: TaskId, reason: Option<String>) {
-        self.finish_and_deliver(task, TaskState::Cancelled, None, reason, None);
+        self.finish_and_deliver(task, TaskState::Cancelled, None, reason.map(FailureReason::from), None);
     }
 
     /// Puts a task into a final state, journals the outcome if necessary, and delivers it to the consumer of the job's
@@ -374,7 +374,7 @@ impl Manager {
         task: TaskId,
         state: TaskState,
         accepted_attempt: Option<AttemptInfo>,
-        reason: Option<String>,
+        reason: Option<FailureReason>,
         summary: Option<ResultSummary>,
     ) {
         let previous_state = self.set_final_state(task, state);
@@ -388,7 +388,7 @@ impl Manager {
             host: last_attempt.map(|attempt_info| attempt_info.host),
             has_result: accepted_attempt.is_some(),
             process: last_attempt.and_then(|attempt_info| attempt_info.process),
-            reason: reason.map(FailureReason::from),
+            reason,
         };
         // A CANCELLED task is reopened if the batch is resumed, and may then need the part of a result that has
         // arrived.

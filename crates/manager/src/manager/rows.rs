@@ -43,7 +43,7 @@ impl Manager {
 
     pub(super) fn on_rows_invalid(&mut self, job: JobId, reason: String) {
         if self.needs_rows(job) {
-            self.fail_task(TaskId { job, index: 0 }, reason, None);
+            self.fail_task(TaskId { job, index: 0 }, reason.into(), None);
         }
     }
 }

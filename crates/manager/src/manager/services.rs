@@ -6,7 +6,7 @@
 
 use std::collections::BTreeSet;
 
-use titan_proto::failure::UNDECLARED_STATE_REASON;
+use titan_proto::failure::{FailureKind, FailureReason};
 use titan_proto::id::{AttemptId, JobId, TaskId};
 use titan_proto::message::ToAgent;
 use titan_proto::service::ServiceEndpoint;
@@ -26,6 +26,10 @@ pub(super) const OUTPUTS_LOST_REASON: &str =
 /// Failure reason for a replica of a stateful service that exited after tasks had used it.
 const DATA_LOST_REASON: &str =
     "the service lost the data that tasks had stored in it; resuming with --retry-failed reruns those tasks";
+
+/// Why a service fails whose batch file does not say whether it is stateful.
+const UNDECLARED_STATE_REASON: &str = "the service would restart without any data that tasks have stored in it; \
+    set stateful = true to rerun those tasks after a loss, or stateful = false if a restart is harmless";
 
 impl Manager {
     /// Returns true if all services that a job depends on are reachable, and none is moving off a draining host.
@@ -256,24 +260,27 @@ impl Manager {
             let reason = if may_have_run { self.data_loss_reason(task)? } else { return None };
             self.find_replica_worker(task).map(|_| (task, reason))
         };
-        let replicas: Vec<(TaskId, &str)> = self.queue.heads().filter_map(with_reason).collect();
-        for &(task, reason) in &replicas {
-            self.queue.remove(task);
-            self.services.record_permanent_failure(task, reason);
-            self.fail_task(task, reason.to_owned(), None);
+        let replicas: Vec<(TaskId, FailureReason)> = self.queue.heads().filter_map(with_reason).collect();
+        for (task, reason) in &replicas {
+            self.queue.remove(*task);
+            self.services.record_permanent_failure(*task, reason);
+            self.fail_task(*task, reason.clone(), None);
         }
         !replicas.is_empty()
     }
 
     /// Returns why a replica must not restart, if its service is still needed and tasks may have stored data in it.
-    pub(super) fn data_loss_reason(&self, replica: TaskId) -> Option<&'static str> {
-        let reason = match self.jobs.service_state(replica.job) {
-            ServiceState::Stateful => DATA_LOST_REASON,
+    pub(super) fn data_loss_reason(&self, replica: TaskId) -> Option<FailureReason> {
+        let (kind, message) = match self.jobs.service_state(replica.job) {
+            ServiceState::Stateful => (FailureKind::Other, DATA_LOST_REASON),
             // The completed tasks may be reused ones, which have never seen this replica.
-            ServiceState::Undeclared if self.services.has_been_ready(replica) => UNDECLARED_STATE_REASON,
+            ServiceState::Undeclared if self.services.has_been_ready(replica) => {
+                (FailureKind::UndeclaredServiceState, UNDECLARED_STATE_REASON)
+            }
             ServiceState::Undeclared | ServiceState::Stateless => return None,
         };
-        (!self.services.is_retired(replica.job) && self.jobs.was_service_used(replica.job)).then_some(reason)
+        (!self.services.is_retired(replica.job) && self.jobs.was_service_used(replica.job))
+            .then(|| FailureReason::new(kind, message))
     }
 
     /// Completes the replicas of retired services whose hosts have not reconnected after a resume. Replicas with output
@@ -291,7 +298,7 @@ impl Manager {
     /// Finishes a replica of a retired service after its host was lost. The replica fails if it had output files.
     pub(super) fn finish_lost_replica(&mut self, task: TaskId) {
         if self.jobs[task.job].spec.commits_outputs {
-            self.fail_task(task, OUTPUTS_LOST_REASON.to_owned(), None);
+            self.fail_task(task, OUTPUTS_LOST_REASON.into(), None);
         } else {
             self.complete_stopped_replica(task);
         }
@@ -299,9 +306,14 @@ impl Manager {
 
     /// Returns the failure reason for tasks that depend on a permanently failed service, or `None` if the job is not a
     /// service.
-    pub(super) fn service_failure_reason(&self, job: JobId) -> Option<String> {
+    pub(super) fn service_failure_reason(&self, job: JobId) -> Option<FailureReason> {
         let reason = self.services.failure_reason(job)?;
-        Some(format!("service {} failed permanently: {reason}", self.jobs[job].spec.name))
+        let kind = match reason.kind() {
+            // The advice for the other kinds would apply to the dependent's own command or limits.
+            kind @ (FailureKind::NoSuitableHost | FailureKind::UndeclaredServiceState) => kind,
+            _ => FailureKind::Other,
+        };
+        Some(FailureReason::new(kind, format!("service {} failed permanently: {reason}", self.jobs[job].spec.name)))
     }
 
     /// Handles the permanent failure of a service that a job has already started to use. Marks the job's dependency

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use titan_proto::command::THOUSANDTHS_PER_GPU;
+use titan_proto::failure::{FailureKind, FailureReason};
 use titan_proto::id::TaskId;
 use titan_proto::message::MAX_REASON_CHARS;
 
@@ -53,7 +54,7 @@ impl Manager {
         let request = format_request(&self.jobs.request(task));
         self.queue.remove(task);
         let reason = format!("no host meets the task's requirements ({request}) while the services are running");
-        self.fail_or_suspend(task, reason);
+        self.fail_or_suspend(task, FailureReason::new(FailureKind::NoSuitableHost, reason));
         true
     }
 
@@ -172,29 +173,26 @@ impl Manager {
     }
 
     /// Returns the hosts that are excluded for a task, each with the reported reason.
-    fn exclusions(&self, task: TaskId) -> BTreeMap<HostId, &str> {
+    fn exclusions(&self, task: TaskId) -> BTreeMap<HostId, &FailureReason> {
         let task_exclusions = self.retries.excluded_hosts(task).into_iter().flatten();
-        task_exclusions
-            .chain(&self.jobs[task.job].excluded_hosts)
-            .map(|(host, reason)| (*host, reason.as_str()))
-            .collect()
+        task_exclusions.chain(&self.jobs[task.job].excluded_hosts).map(|(host, reason)| (*host, reason)).collect()
     }
 
     /// Explains why a task is unschedulable: the reasons that its excluded hosts reported, or else the request that no
     /// host satisfies.
-    pub(super) fn unschedulable_reason(&self, task: TaskId) -> String {
+    pub(super) fn unschedulable_reason(&self, task: TaskId) -> FailureReason {
         let request = &self.jobs.request(task);
         let exclusions = self.exclusions(task);
-        if exclusions.is_empty() {
+        let Some(kind) = exclusions.values().next().map(|reason| reason.kind()) else {
             let host_name = self
                 .unreachable_host_for(request)
                 .and_then(|host| self.config.configured_labels.get(&host)?.get("name"));
             return host_name.map_or_else(
-                || self.describe_unsatisfiable_request(request),
-                |name| format!("host {name} is unreachable"),
+                || FailureReason::new(FailureKind::NoSuitableHost, self.describe_unsatisfiable_request(request)),
+                |name| format!("host {name} is unreachable").into(),
             );
-        }
-        let mut reasons: Vec<&str> = exclusions.values().copied().take(MAX_LISTED_HOSTS).collect();
+        };
+        let mut reasons: Vec<&str> = exclusions.values().map(|reason| &reason[..]).take(MAX_LISTED_HOSTS).collect();
         let omitted_hosts_note = format!("and on {} more hosts", exclusions.len() - reasons.len());
         if exclusions.len() > reasons.len() {
             reasons.push(&omitted_hosts_note);
@@ -203,7 +201,7 @@ impl Manager {
         if has_other_hosts {
             reasons.push("no other host meets the task's requirements");
         }
-        reasons.join("; ").chars().take(MAX_REASON_CHARS).collect()
+        FailureReason::new(kind, reasons.join("; ").chars().take(MAX_REASON_CHARS).collect::<String>())
     }
 
     fn describe_unsatisfiable_request(&self, request: &ResourceRequest) -> String {

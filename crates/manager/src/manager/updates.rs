@@ -8,6 +8,7 @@
 //! replica that has exhausted its restarts is therefore *suspended* instead of failing. It stays PENDING until the next
 //! change to the service restarts it, and fails only if no other replicas keep the service alive.
 
+use titan_proto::failure::FailureReason;
 use titan_proto::id::{AttemptId, JobId, TaskId};
 use titan_proto::message::ToAgent;
 
@@ -113,7 +114,7 @@ impl Manager {
     }
 
     /// Suspends a replica that would otherwise fail permanently during an update. Returns false if the task must fail.
-    pub(super) fn try_suspend_replica(&mut self, task: TaskId, reason: &str) -> bool {
+    pub(super) fn try_suspend_replica(&mut self, task: TaskId, reason: &FailureReason) -> bool {
         if !self.is_updating(task.job) || self.is_stopping() || self.data_loss_reason(task).is_some() {
             return false;
         }
@@ -127,7 +128,7 @@ impl Manager {
     /// one.
     pub(super) fn fail_one_suspended_replica(&mut self) -> bool {
         let candidate = self.services.suspended().find(|(task, _)| !self.is_updating(task.job));
-        let Some((task, reason)) = candidate.map(|(task, reason)| (task, reason.to_owned())) else { return false };
+        let Some((task, reason)) = candidate.map(|(task, reason)| (task, reason.clone())) else { return false };
         self.services.record_permanent_failure(task, &reason);
         self.fail_task(task, reason, None);
         true

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use titan_proto::failure::FailureReason;
 use titan_proto::id::TaskId;
 use titan_proto::message::JobPayload;
 use titan_proto::time::Timestamp;
@@ -45,7 +46,7 @@ struct RetryState {
     /// The last attempt that failed.
     last_failure: Option<AttemptInfo>,
     /// Hosts that cannot run the task, each with the reason that it reported. Exclusions are permanent.
-    excluded_hosts: BTreeMap<HostId, String>,
+    excluded_hosts: BTreeMap<HostId, FailureReason>,
     /// Number of times that the task's inputs had changed when an attempt was about to start.
     input_changes: u32,
     /// Number of times that the task was running when its worker's allocation expired.
@@ -75,10 +76,10 @@ impl RetryTracker {
     }
 
     /// Records a failure that the host caused. If `exclusion_reason` is set, the host is excluded for this task.
-    pub(crate) fn record_host_failure(&mut self, attempt: AttemptInfo, exclusion_reason: Option<&str>) {
+    pub(crate) fn record_host_failure(&mut self, attempt: AttemptInfo, exclusion_reason: Option<&FailureReason>) {
         let state = self.state_mut(attempt.task);
         state.last_failure = Some(attempt);
-        state.excluded_hosts.extend(exclusion_reason.map(|reason| (attempt.host, reason.to_owned())));
+        state.excluded_hosts.extend(exclusion_reason.map(|reason| (attempt.host, reason.clone())));
     }
 
     /// Records that a running attempt of the task was adopted from a previous manager. This clears the exclusion of the
@@ -144,7 +145,7 @@ impl RetryTracker {
     }
 
     /// Returns the hosts that cannot run a task, each with the reason.
-    pub(crate) fn excluded_hosts(&self, task: TaskId) -> Option<&BTreeMap<HostId, String>> {
+    pub(crate) fn excluded_hosts(&self, task: TaskId) -> Option<&BTreeMap<HostId, FailureReason>> {
         self.states.get(&task).map(|state| &state.excluded_hosts)
     }
 

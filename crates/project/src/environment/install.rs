@@ -62,7 +62,8 @@ impl JobEnvironments {
         }
         let mut dependencies = Vec::new();
         for job in self.0.iter().map(|environment| environment.first_job(batch)) {
-            let files = if job.has_venv { Some(PythonDependencies::for_job(&batch.root, job)?) } else { None };
+            let files =
+                if job.environment.has_venv() { Some(PythonDependencies::for_job(&batch.root, job)?) } else { None };
             if let Some(warning) = files.as_ref().and_then(PythonDependencies::unsupported_file_warning) {
                 (reporter.warn)(&warning);
             }
@@ -126,7 +127,7 @@ impl JobEnvironments {
         let connect = async {
             let helper = HelperClient::connect(&host, launch_context).await?;
             let mut connected = ConnectedMachine { machine, helper, platform: None, python_versions: Vec::new() };
-            if batch.jobs.iter().any(|job| job.python_version.is_some()) {
+            if batch.jobs.iter().any(|job| job.environment.python_version.is_some()) {
                 let pythons = find_pythons(&mut connected.helper, &host, /* conda */ None).await?;
                 connected.python_versions =
                     pythons.iter().map(|python| [python.version[0], python.version[1]]).collect();
@@ -180,8 +181,9 @@ impl ConnectedMachine {
     /// Returns `false` also if conda would only provide a version of Python that the machine has already.
     fn needs_conda(&self, environment: &Environment, batch: &Batch) -> bool {
         let job = environment.first_job(batch);
-        let lacks_python = job.python_version.is_some_and(|version| !self.python_versions.contains(&version));
-        (!job.conda.is_empty() || lacks_python) && self.machine.needs(environment, batch)
+        let lacks_python =
+            job.environment.python_version.is_some_and(|version| !self.python_versions.contains(&version));
+        (!job.environment.conda.is_empty() || lacks_python) && self.machine.needs(environment, batch)
     }
 
     /// Installs the environments that the machine needs. For each of the `installers`, returns the names of the hosts
@@ -249,7 +251,7 @@ fn may_need(host: &Host, environment: &Environment, batch: &Batch) -> bool {
 
 /// Returns `false` if the job's label constraints are known to exclude `host`.
 pub fn may_run_on(job: &titan_spec::batch::Job, host: &Host) -> bool {
-    job.request.constraints.iter().all(|constraint| may_satisfy(constraint, host))
+    job.limits.request.constraints.iter().all(|constraint| may_satisfy(constraint, host))
 }
 
 /// Returns `false` if the labels in the cluster file show that `host` cannot satisfy the constraint.

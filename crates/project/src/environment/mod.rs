@@ -106,7 +106,7 @@ impl JobEnvironments {
         let mut environments = Self::declared_by(batch);
         for environment in &mut environments.0 {
             let job = environment.first_job(batch);
-            if job.has_venv {
+            if job.environment.has_venv() {
                 environment.venv_key = Some(PythonDependencies::for_job(&batch.root, job)?.key);
             }
             if let Some(request) = CondaRequest::for_job(&batch.root, job)? {
@@ -121,7 +121,7 @@ impl JobEnvironments {
     fn declared_by(batch: &Batch) -> Self {
         let mut groups: BTreeMap<_, Vec<JobId>> = BTreeMap::new();
         for (job, id) in batch.jobs.iter().zip((0..).map(JobId)).filter(|(job, _)| job.has_environment()) {
-            groups.entry((job.has_venv, &job.venv_file, &job.conda)).or_default().push(id);
+            groups.entry((&job.environment.venv, &job.environment.conda)).or_default().push(id);
         }
         Self(groups.into_values().map(|jobs| Environment { jobs, ..Environment::default() }).collect())
     }
@@ -211,7 +211,7 @@ impl Environment {
     fn layers_dir(&self, batch: &Batch, batch_dir: &Path) -> PathBuf {
         let job = self.first_job(batch);
         let snapshot_dir = batch_dir.join(SNAPSHOT_DIR);
-        let is_plain_venv = job.venv_file.is_none() && job.conda.is_empty();
+        let is_plain_venv = job.environment.venv.requirements_file().is_none() && job.environment.conda.is_empty();
         if is_plain_venv { snapshot_dir } else { snapshot_dir.join(format!("environment-{}", self.jobs[0].0)) }
     }
 }

@@ -117,7 +117,7 @@ fn local_path(batch: &Batch, file: &InputFile) -> Vec<u8> {
 fn is_task_input(batch: &Batch, task_path: &[u8]) -> bool {
     batch.jobs.iter().any(|job| {
         let fixed_paths = job.inputs.iter().filter_map(InputSpec::source).filter(|path| !path.has_placeholders());
-        let mut inputs = fixed_paths.flat_map(|path| path.inputs(&[], 1, &job.project_dir)).flatten();
+        let mut inputs = fixed_paths.flat_map(|path| path.inputs(&[], 1, &job.derived.project_dir)).flatten();
         inputs.any(|input| path_from_bytes(task_path).starts_with(path_from_bytes(&input.local_path)))
     })
 }

@@ -63,15 +63,15 @@ impl OmittedOutputs {
                     || jobs[id as usize].follows_optional_outputs
             };
             let mut earlier_patterns = PatternIndex::default();
-            for pattern in &job.earlier_outputs.omitted_patterns {
+            for pattern in &job.derived.earlier_outputs.omitted_patterns {
                 earlier_patterns.add(&root, &pattern[..].into());
             }
             jobs.push(JobState {
                 accumulates: job.accumulates,
-                follows_optional_outputs: !job.earlier_outputs.is_empty()
+                follows_optional_outputs: !job.derived.earlier_outputs.is_empty()
                     || job.dependencies.iter().any(|dependency| leads_to_optional_outputs(dependency.job)),
                 shared_inputs: job.shared_inputs.clone(),
-                earlier_outputs: job.earlier_outputs.clone(),
+                earlier_outputs: job.derived.earlier_outputs.clone(),
                 earlier_patterns,
                 shared_files: OnceLock::new(),
             });

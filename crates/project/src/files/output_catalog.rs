@@ -29,7 +29,9 @@ impl OutputCatalog {
                 let (values, number) = (array.values(index), u64::from(array.position(index)) + 1);
                 let is_declared = |output: &&PathTemplate| {
                     !output.is_optional
-                        || output.outputs(&values, number, &job.project_dir).is_ok_and(|paths| !paths.is_empty())
+                        || output
+                            .outputs(&values, number, &job.derived.project_dir)
+                            .is_ok_and(|paths| !paths.is_empty())
                 };
                 patterns
                     .extend(job.outputs.iter().filter(is_declared).map(|output| generalize(output, &values, number)));
@@ -40,7 +42,7 @@ impl OutputCatalog {
             // An invalid output fails its task.
             for output in patterns
                 .iter()
-                .flat_map(|pattern| DeclaredOutput::new(&job.project_dir.relativize(pattern, true), true))
+                .flat_map(|pattern| DeclaredOutput::new(&job.derived.project_dir.relativize(pattern, true), true))
             {
                 catalog.add(&output.local_pattern(), id, root);
             }

@@ -60,7 +60,7 @@ impl OldFiles {
             old_files.add_undeclared_leftovers(versions, batch, batch_dir, &record);
         }
         for (id, job) in (0..).map(JobId).zip(jobs) {
-            for query in &job.axis_files {
+            for query in &job.derived.axis_files {
                 if let Some(producer) = find_axis_writer(versions, id, job, query, root) {
                     old_files.axes.entry((id, producer)).or_default().push(query.path.clone());
                 }
@@ -111,7 +111,7 @@ fn is_source(job: &Job, path: &[u8], root: &Path) -> bool {
         .filter(|input| !input.has_placeholders())
         .map(|input| input.expand_text(&[], 1))
         .chain(job.shared_inputs.iter().map(|input| input.local_path.clone()))
-        .chain(job.axis_files.iter().map(|query| query.path.clone()));
+        .chain(job.derived.axis_files.iter().map(|query| query.path.clone()));
     job.outputs.iter().all(|output| output.has_placeholders())
         && paths.any(|other| project_path(root, path_from_bytes(&other)) == path)
 }

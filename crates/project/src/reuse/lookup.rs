@@ -91,7 +91,7 @@ impl ResultIndex {
             name: job.name.clone(),
             rerun_reason: rerun_reason(job),
             is_synced: job.sync.is_some(),
-            is_temporary: job.temporary_for.is_some(),
+            is_temporary: job.derived.temporary_for.is_some(),
         });
         Self {
             root: batch.root.clone(),

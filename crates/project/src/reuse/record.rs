@@ -176,7 +176,7 @@ impl Record {
         let recorded = self.jobs.get(&job.name).filter(|recorded| recorded.last_run_ms.is_some())?;
         let rows = recorded.outputs_by_row.iter().map(|(row, files)| Some((row.clone(), files.clone()?)));
         let mut run = LastRun { outputs_by_row: rows.collect::<Option<_>>()?, ..LastRun::default() };
-        if job.temporary_for.is_some() {
+        if job.derived.temporary_for.is_some() {
             let is_absent = |file: &&CommittedFile| {
                 let is_written = file.content.blob().is_some() && !file.content.is_unchanged();
                 is_written && content_at(&root.join(path_from_bytes(&file.path))).ok() != Some(file.content)

@@ -13,10 +13,12 @@ use titan_config::templates::Template;
 use titan_manager::RerunPolicy;
 use titan_proto::command::THOUSANDTHS_PER_GPU;
 
+use super::environment::VenvSource;
 use super::input::{InputSpec, StdinSpec};
 use super::job::{Checkpoint, CheckpointError, Job, ProjectSync, Workdir};
 use super::limits::LimitError;
 use super::persistent::PersistentError;
+use super::rerun::Rerun;
 use crate::glob::ExcludePattern;
 use crate::paths::{DeclaredInput, PathError};
 use crate::project_dir::ProjectDir;
@@ -47,16 +49,7 @@ pub struct JobBuilder {
     pub checkpoint_interval: Option<Duration>,
     /// Whether a task may run again as soon as its host is unresponsive.
     pub idempotent: Option<bool>,
-}
-
-/// Where the packages of a job's Python virtual environment are listed.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum VenvSource {
-    /// The job has no such environment.
-    None,
-    /// The project's dependency files.
-    Project,
-    RequirementsFile(String),
+    pub rerun: Option<RerunPolicy>,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -160,15 +153,15 @@ impl JobBuilder {
         let mut errors = Vec::new();
         let mut reject = |option, kind| errors.push(JobError { option, kind });
 
-        if self.idempotent.is_some() && job.rerun.is_some() {
+        if self.idempotent.is_some() && self.rerun.is_some() {
             reject(JobOption::Idempotent, JobErrorKind::ConflictsWithRerun);
         }
-        match self.idempotent {
-            Some(true) => job.is_idempotent = true,
+        job.rerun = match self.idempotent {
+            Some(true) => Rerun::Idempotent,
             // Rerun a task only once its earlier attempt is known to have stopped.
-            Some(false) => job.rerun = Some(RerunPolicy::Lost),
-            None => {}
-        }
+            Some(false) => Rerun::Policy(RerunPolicy::Lost),
+            None => self.rerun.map_or(Rerun::Unspecified, Rerun::Policy),
+        };
 
         if !job.has_scripts() && job.interpreter.is_some() {
             job.interpreter = None;
@@ -187,13 +180,9 @@ impl JobBuilder {
             let exclude = self.exclude.into_iter().flatten().map(|pattern| pattern.0);
             job.sync = syncs_project.then(|| ProjectSync { exclude: exclude.collect() });
             job.shared_inputs = self.shared_inputs.unwrap_or_default();
-            (job.has_venv, job.venv_file) = match self.venv.unwrap_or(VenvSource::None) {
-                VenvSource::None => (false, None),
-                VenvSource::Project => (true, None),
-                VenvSource::RequirementsFile(path) => (true, Some(path)),
-            };
-            job.conda = self.conda.unwrap_or_default();
-            job.request.gpu_thousandths = self.gpus.map_or(0, |gpus| gpus.thousandths);
+            job.environment.venv = self.venv.unwrap_or_default();
+            job.environment.conda = self.conda.unwrap_or_default();
+            job.limits.request.gpu_thousandths = self.gpus.map_or(0, |gpus| gpus.thousandths);
             match self.checkpoint.map(|path| Checkpoint::new(path, self.checkpoint_interval)).transpose() {
                 Ok(checkpoint) => job.checkpoint = checkpoint,
                 Err(error) => reject(JobOption::Checkpoint, JobErrorKind::Checkpoint(error)),
@@ -215,10 +204,10 @@ impl JobBuilder {
         if job.has_files() {
             job.set_project_dir(self.project_dir);
         }
-        if let Err(error) = job.resolve_constant_limits() {
+        if let Err(error) = job.limits.resolve_constants() {
             reject(error.option, JobErrorKind::Limit(Box::new(error)));
         }
-        for (option, template) in job.limits.templates() {
+        for (option, template) in job.limits.templates.iter() {
             if template.uses_slot() || template.service_names().next().is_some() {
                 reject(option, JobErrorKind::AgentPlaceholderInLimit);
             }
@@ -252,7 +241,7 @@ fn validate_paths(job: &Job, reject: &mut dyn FnMut(JobOption, JobErrorKind)) {
         if path.uses_slot() {
             reject(option, JobErrorKind::SlotInPath);
         } else if !path.has_placeholders()
-            && let Err(error) = path.inputs(&[], 1, &job.project_dir)
+            && let Err(error) = path.inputs(&[], 1, &job.derived.project_dir)
         {
             reject(option, JobErrorKind::Path(error));
         }
@@ -263,7 +252,7 @@ fn validate_paths(job: &Job, reject: &mut dyn FnMut(JobOption, JobErrorKind)) {
 fn has_value_placeholders(job: &Job) -> bool {
     let paths = job.inputs.iter().filter_map(InputSpec::path).chain(&job.outputs).map(|path| &path.template);
     let checkpoint = job.checkpoint.iter().map(|checkpoint| &checkpoint.path);
-    let limits = job.limits.templates().map(|(_, template)| template);
+    let limits = job.limits.templates.iter().map(|(_, template)| template);
     job.run
         .templates()
         .iter()

@@ -15,7 +15,8 @@ impl Job {
     /// Like [`Self::previewed_outputs`], for the inputs that are local paths.
     pub fn previewed_inputs(&self) -> impl Iterator<Item = DeclaredInput> {
         self.previewed_rows().flat_map(|(values, number)| {
-            let declared = self.inputs.iter().flat_map(|input| input.expand(&values, number, &self.project_dir));
+            let declared =
+                self.inputs.iter().flat_map(|input| input.expand(&values, number, &self.derived.project_dir));
             let mut inputs = self.appended_inputs(&values, number, &self.valid_outputs(&values, number));
             inputs.extend(declared.flatten());
             inputs
@@ -31,7 +32,11 @@ impl Job {
 
     /// Leaves out an invalid path, which fails its task.
     fn valid_outputs(&self, values: &[Vec<u8>], number: u64) -> Vec<DeclaredOutput> {
-        self.outputs.iter().flat_map(|output| output.outputs(values, number, &self.project_dir)).flatten().collect()
+        self.outputs
+            .iter()
+            .flat_map(|output| output.outputs(values, number, &self.derived.project_dir))
+            .flatten()
+            .collect()
     }
 
     /// Returns an optional input for each file among a task's `outputs` that its script appends to. Without
@@ -51,7 +56,8 @@ impl Job {
             variable.map(|variable| variable.value.expand_text(values, number))
         };
         let to_input = |path: Vec<u8>| {
-            let input = DeclaredInput::new(&self.project_dir.relativize(&path, /* is_glob */ false), false).ok()?;
+            let input =
+                DeclaredInput::new(&self.derived.project_dir.relativize(&path, /* is_glob */ false), false).ok()?;
             let task_path = input.task_path();
             let output = outputs.iter().find(|output| output.pattern.covers(&task_path))?;
             Some(DeclaredInput {

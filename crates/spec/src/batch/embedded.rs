@@ -21,7 +21,7 @@ impl Job {
             return Ok(Vec::new());
         }
         let to_input =
-            |path: &Vec<u8>| DeclaredInput::new(&self.project_dir.relativize(path, /* is_glob */ false), false);
+            |path: &Vec<u8>| DeclaredInput::new(&self.derived.project_dir.relativize(path, /* is_glob */ false), false);
         values.iter().skip(FIRST_FILE_POSITION).map(to_input).collect()
     }
 }

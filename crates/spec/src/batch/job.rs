@@ -12,24 +12,28 @@ use titan_config::as_text;
 use titan_config::templates::shell::Interpreter;
 use titan_config::templates::{ShellTemplate, Template};
 use titan_config::units::{UnitError, human_duration};
-use titan_manager::{JobDependency, RerunPolicy, ResourceRequest};
+use titan_manager::JobDependency;
 use titan_proto::command::CommandArg;
 use titan_proto::id::JobId;
 
 use super::array::TaskArray;
 use super::deferred::DeferredArray;
 use super::earlier_outputs::EarlierOutputs;
+use super::environment::PackageEnvironment;
 use super::file_query::FileQuery;
 use super::input::{InputSpec, StdinSpec};
-use super::limits::LimitTemplates;
+use super::limits::Limits;
 use super::lists::ValueLists;
 use super::path_template::PathTemplate;
+use super::rerun::Rerun;
 use super::service::ServiceSettings;
 use super::translate::TranslatedPaths;
 use crate::paths::{DeclaredInput, PathError, parse_task_path, printable_path};
 use crate::project_dir::ProjectDir;
 
 /// One job of a batch. Jobs are normally created with a [`JobBuilder`](super::JobBuilder), which validates them.
+///
+/// All fields but [`Self::derived`] hold what the user wrote. The stored form is one flat JSON object.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Job {
@@ -38,20 +42,14 @@ pub struct Job {
     /// The command or kernel that the tasks run.
     pub run: RunSpec,
     /// The shell that runs the job's scripts, instead of `/bin/sh`.
-    #[serde(skip_serializing_if = "Option::is_none")]
     pub interpreter: Option<Interpreter>,
     /// Whether the command starts a *persistent worker*: a process that handles many tasks, and reads the values of
-    /// each from its stdin. Since batch format 6.
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    /// each from its stdin.
     pub is_persistent: bool,
-    /// Whether another program writes the values and reads the results (`--embedded`). Since batch format 6.
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    /// Whether another program writes the values and reads the results (`--embedded`).
     pub is_embedded: bool,
     /// The source of each task's values, which are substituted for the placeholders in the job's templates.
     pub values: JobValues,
-    /// The names of the values of a batch file's job, for display. Since batch format 6.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub column_names: Vec<String>,
     /// Files that are uploaded for each task.
     pub inputs: Vec<InputSpec>,
     /// Files that each task must produce. A task fails if one is missing that is not optional.
@@ -61,22 +59,10 @@ pub struct Job {
     pub shared_inputs: Vec<DeclaredInput>,
     /// If set, tasks run in a copy of the project, which is the batch's root directory. If `outputs` is empty, every
     /// file that they create or modify is downloaded.
-    #[serde(skip_serializing_if = "Option::is_none")]
     pub sync: Option<ProjectSync>,
-    /// Whether tasks run in the project's Python environment.
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub has_venv: bool,
-    /// The requirements file of that environment, instead of the project's dependency files. Since batch format 6.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub venv_file: Option<String>,
-    /// The major and minor version that the interpreter of that environment must have. Since batch format 6.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub python_version: Option<[u32; 2]>,
-    /// The conda packages that tasks need, and files that list such packages. Since batch format 6.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub conda: Vec<String>,
+    #[serde(flatten)]
+    pub environment: PackageEnvironment,
     /// State that is passed from one attempt of a task to the next.
-    #[serde(skip_serializing_if = "Option::is_none")]
     pub checkpoint: Option<Checkpoint>,
     /// Standard input of each task.
     pub stdin: StdinSpec,
@@ -87,59 +73,49 @@ pub struct Job {
     /// A script that runs once per host, before the first task. Tasks inherit the environment that it sets up.
     #[serde(with = "as_text")]
     pub setup: Option<Vec<u8>>,
-    /// Maximum run time of a task.
-    pub timeout: Option<Duration>,
     /// Niceness increment for task processes.
     pub nice: i32,
     /// Whether the stdout and stderr of tasks are discarded instead of captured.
     #[serde(rename = "is_mute")]
     pub discards_output: bool,
-    /// Cores, memory, resources and labels that a task needs.
-    pub request: ResourceRequest,
-    /// The cores, memory sizes and timeout, where they are not the same for all attempts. Since batch format 6.
-    #[serde(skip_serializing_if = "LimitTemplates::is_empty")]
-    pub limits: LimitTemplates,
+    #[serde(flatten)]
+    pub limits: Limits,
     /// Number of retries for a failed task. `None` falls back to the batch's or the cluster's setting.
     pub retries: Option<u32>,
     /// Delay before a retry.
     pub retry_wait: Option<Duration>,
     /// Tasks with a higher priority are scheduled first.
     pub priority: i32,
-    /// When a task may be rerun while an earlier attempt might still be running.
-    ///
-    /// If `None`, a kernel's task may be rerun at any time, and a command's depends on `is_idempotent`.
-    pub rerun: Option<RerunPolicy>,
-    /// Whether the user declared that the tasks' side effects are safe to repeat. Such a task may be rerun as soon as
-    /// its host stops responding.
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub is_idempotent: bool,
+    #[serde(flatten)]
+    pub rerun: Rerun,
     /// The jobs and services that this job depends on.
     #[serde(rename = "after")]
     pub dependencies: Vec<JobDependency>,
     /// Set if this job is a service, whose tasks run for as long as other jobs need them instead of running to
     /// completion.
-    #[serde(skip_serializing_if = "Option::is_none")]
     pub service: Option<ServiceSettings>,
-    /// The files from which axes got their values when the batch started.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub axis_files: Vec<FileQuery>,
     /// Whether the job's inputs and outputs are meant to include files from earlier runs.
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub accumulates: bool,
-    /// Whether `--reuse` may skip the tasks. Since batch format 6.
-    #[serde(skip_serializing_if = "ReusePolicy::is_allowed")]
+    /// Whether `--reuse` may skip the tasks.
     pub reuse: ReusePolicy,
-    /// If the outputs are temporary, the names of the jobs in the batch file that read them. Since batch format 6.
-    #[serde(skip_serializing_if = "Option::is_none")]
+    #[serde(flatten)]
+    pub derived: DerivedFacts,
+}
+
+/// What Titan has found out about a job from the other jobs and the project, before the batch started.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct DerivedFacts {
+    /// The names of the values of a batch file's job, for display.
+    pub column_names: Vec<String>,
+    /// The files from which axes got their values.
+    pub axis_files: Vec<FileQuery>,
+    /// If the outputs are temporary, the names of the jobs in the batch file that read them.
     pub temporary_for: Option<Vec<String>>,
-    /// Unknown if the job has no files. Since batch format 6.
-    #[serde(skip_serializing_if = "ProjectDir::is_unknown")]
+    /// The location of the project. It is looked up only for a job that has files.
     pub project_dir: ProjectDir,
-    /// Those of the shared inputs, and of the outputs that the tasks get from other jobs. Since batch format 6.
-    #[serde(skip_serializing_if = "TranslatedPaths::is_empty")]
+    /// The shared inputs, and the outputs of other jobs, whose paths must be translated in the job's commands.
     pub translated_paths: TranslatedPaths,
-    /// Since batch format 6.
-    #[serde(skip_serializing_if = "EarlierOutputs::is_empty")]
     pub earlier_outputs: EarlierOutputs,
 }
 
@@ -152,13 +128,6 @@ pub enum ReusePolicy {
     Never,
     /// `--force` names the job.
     Forced,
-}
-
-impl ReusePolicy {
-    #[expect(clippy::trivially_copy_pass_by_ref, reason = "serde passes a reference")]
-    fn is_allowed(&self) -> bool {
-        *self == Self::Allowed
-    }
 }
 
 /// Settings for uploading the batch's root directory to the hosts (`--sync`).
@@ -404,7 +373,7 @@ impl Job {
         let name = match &self.values {
             // A task can have several rows of a table.
             JobValues::Lists(lists) => &lists.column_names[position.checked_rem(lists.column_names.len())?],
-            _ => self.column_names.get(position)?.as_bytes(),
+            _ => self.derived.column_names.get(position)?.as_bytes(),
         };
         (!name.is_empty()).then_some(name)
     }
@@ -444,7 +413,7 @@ impl Job {
 
     /// Returns `true` if the hosts must install a Python or conda environment for the job.
     pub fn has_environment(&self) -> bool {
-        self.has_venv || !self.conda.is_empty()
+        self.environment.has_venv() || !self.environment.conda.is_empty()
     }
 
     /// Returns `true` if all tasks receive a common set of files: the declared shared inputs, or a copy of the project.

@@ -1,4 +1,4 @@
-//! Cores, memory and timeouts that depend on a task's row, and lists of memory sizes.
+//! The cores, memory and timeout of a job's tasks, which may depend on a task's row.
 
 use std::fmt::Display;
 use std::time::Duration;
@@ -8,10 +8,21 @@ use titan_config::templates::Template;
 use titan_config::text::{printable, shorten};
 use titan_config::units::{parse_memory, parse_timeout};
 use titan_config::{Diagnostic, ValueError};
-use titan_manager::RowLimits;
+use titan_manager::{ResourceRequest, RowLimits};
 
 use super::builder::{JobOption, MAX_CPUS};
-use super::job::Job;
+
+/// The resources that each task of a job gets, and the time that it may take.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Limits {
+    /// Cores, memory, resources and labels that a task needs.
+    pub request: ResourceRequest,
+    /// Maximum run time of a task.
+    pub timeout: Option<Duration>,
+    #[serde(rename = "limits")]
+    pub templates: LimitTemplates,
+}
 
 /// The limits of a job that have no single value. Each one that is set overrides the job's fixed value.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -43,15 +54,15 @@ impl Diagnostic for LimitError {
 
 impl LimitTemplates {
     pub fn is_empty(&self) -> bool {
-        self.templates().next().is_none()
+        self.iter().next().is_none()
     }
 
     /// Returns `true` if the limits can differ between rows.
     pub fn has_placeholders(&self) -> bool {
-        self.templates().any(|(_, template)| template.has_placeholders())
+        self.iter().any(|(_, template)| template.has_placeholders())
     }
 
-    pub(crate) fn templates(&self) -> impl Iterator<Item = (JobOption, &Template)> {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (JobOption, &Template)> {
         let cpus = self.cpus.iter().map(|template| (JobOption::Cpus, template));
         let memory = self.memory.iter().map(|template| (JobOption::Memory, template));
         cpus.chain(memory).chain(self.timeout.iter().map(|template| (JobOption::Timeout, template)))
@@ -105,11 +116,11 @@ fn parse_larger_size(text: &str, previous_bytes: u64) -> Result<u64, ValueError<
     }
 }
 
-impl Job {
+impl Limits {
     /// Returns the limits of the task with these values, including those that are fixed.
-    pub fn row_limits(&self, values: &[Vec<u8>], task_number: u64) -> Result<RowLimits, LimitError> {
+    pub fn for_row(&self, values: &[Vec<u8>], task_number: u64) -> Result<RowLimits, LimitError> {
         let row = Row(values, task_number);
-        let LimitTemplates { cpus, memory, timeout } = &self.limits;
+        let LimitTemplates { cpus, memory, timeout } = &self.templates;
         let cpus = cpus.as_ref().map(|cpus| row.parse(JobOption::Cpus, cpus, parse_cpus)).transpose()?;
         let timeout =
             timeout.as_ref().map(|timeout| row.parse(JobOption::Timeout, timeout, parse_timeout)).transpose()?;
@@ -131,7 +142,7 @@ impl Job {
 
     /// Returns the most memory that a task can get, unless that is unlimited or depends on its row.
     pub fn max_memory_bytes(&self) -> Option<u64> {
-        match &self.limits.memory[..] {
+        match &self.templates.memory[..] {
             [] => Some(self.request.memory_bytes).filter(|bytes| *bytes > 0),
             sizes if sizes.iter().any(Template::has_placeholders) => None,
             [.., largest] => Row::ANY.parse(JobOption::Memory, largest, parse_memory).ok(),
@@ -139,14 +150,14 @@ impl Job {
     }
 
     /// Validates the limits without placeholders, and moves what all tasks share to the job's fixed values.
-    pub(super) fn resolve_constant_limits(&mut self) -> Result<(), LimitError> {
-        if let Some(cpus) = self.limits.cpus.take_if(|cpus| !cpus.has_placeholders()) {
+    pub(super) fn resolve_constants(&mut self) -> Result<(), LimitError> {
+        if let Some(cpus) = self.templates.cpus.take_if(|cpus| !cpus.has_placeholders()) {
             self.request.cpus = Row::ANY.parse(JobOption::Cpus, &cpus, parse_cpus)?;
         }
-        if let Some(timeout) = self.limits.timeout.take_if(|timeout| !timeout.has_placeholders()) {
+        if let Some(timeout) = self.templates.timeout.take_if(|timeout| !timeout.has_placeholders()) {
             self.timeout = Some(Row::ANY.parse(JobOption::Timeout, &timeout, parse_timeout)?);
         }
-        let sizes = &mut self.limits.memory;
+        let sizes = &mut self.templates.memory;
         if let Some(first) = sizes.first().filter(|first| !first.has_placeholders()) {
             self.request.memory_bytes = Row::ANY.parse(JobOption::Memory, first, parse_memory)?;
             if sizes.len() == 1 {

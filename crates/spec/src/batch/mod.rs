@@ -1,16 +1,15 @@
 //! The self-contained description of a batch, which can be stored, sent to another host and run there.
 //!
-//! These types are stored as JSON, so their serialized names must not change. The JSON also feeds the hashes that
-//! identify a task across runs.
+//! These types are stored as JSON, so their serialized names must not change.
 //!
 //! # Layout
-//! - [`job`]: a job's command, files and resource request. [`input`]: the files that its tasks read.
+//! - [`job`]: a job's command and files. [`input`]: the files that its tasks read.
 //! - `declared_files`: the files of all rows, and the outputs that a script appends to.
 //! - `earlier_outputs`: the old files that a job must not get.
 //! - [`path_template`]: the path of an input or an output. [`row_paths`]: confines those that other jobs provide.
 //! - [`translate`]: makes a command name the task's copies of files with absolute paths.
 //! - [`builder`]: job defaults and validation.
-//! - [`limits`]: cores, memory and timeouts that depend on a task's row.
+//! - [`limits`], `environment` and `rerun`: a job's resources, its packages, and whether its attempts may overlap.
 //! - [`service`]: settings of long-running services.
 //! - [`update`]: updates to the services of a running batch.
 //! - [`mod@array`]: values that are computed from a task's index.
@@ -30,6 +29,7 @@ mod declared_files;
 pub mod deferred;
 mod earlier_outputs;
 mod embedded;
+mod environment;
 pub mod file_query;
 pub mod host_request;
 pub mod input;
@@ -41,6 +41,7 @@ pub mod output;
 pub mod packing;
 pub mod path_template;
 pub mod persistent;
+mod rerun;
 pub mod row_paths;
 pub mod service;
 pub mod translate;
@@ -58,15 +59,17 @@ use titan_manager::{HaltPolicy, LoadLimit};
 use titan_proto::files::BlobId;
 
 pub use array::{AxisValues, InterpolatedRange, TaskArray};
-pub use builder::{GpuAmount, JobBuilder, VenvSource};
+pub use builder::{GpuAmount, JobBuilder};
 pub use earlier_outputs::EarlierOutputs;
+pub use environment::{PackageEnvironment, VenvSource};
 pub use host_request::{ClusterFileOrigin, StoredHostRequest};
 pub use input::{InputSpec, StdinSpec};
-pub use job::{Checkpoint, Job, JobValues, ProjectSync, ReusePolicy, RunSpec, Workdir};
-pub use limits::LimitTemplates;
+pub use job::{Checkpoint, DerivedFacts, Job, JobValues, ProjectSync, ReusePolicy, RunSpec, Workdir};
+pub use limits::{LimitTemplates, Limits};
 pub use lists::{ListSource, ListSourceKind, ValueLists};
 pub use output::{OutputSettings, ProgressMode};
 pub use path_template::PathTemplate;
+pub use rerun::Rerun;
 pub use service::ServiceSettings;
 
 /// Default grace period between SIGTERM and SIGKILL when a task is stopped.

@@ -58,7 +58,7 @@ impl Job {
             return Err(PackError::RepeatInScript);
         }
         let templates = self.run.templates();
-        let limits = self.limits.templates().map(|(_, template)| template);
+        let limits = self.limits.templates.iter().map(|(_, template)| template);
         if templates.iter().chain(limits).any(Template::has_positional_placeholder) {
             return Err(PackError::PositionalPlaceholder);
         }

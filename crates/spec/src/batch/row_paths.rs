@@ -34,7 +34,7 @@ impl Job {
     /// Fails if a value from another job leads a task's file out of the project and of the named directories.
     pub fn check_row_paths(&self, values: &[Vec<u8>], number: u64) -> Result<(), PathError> {
         let JobValues::Deferred(array) = &self.values else { return Ok(()) };
-        let row = Row { array, project: &self.project_dir, values, number };
+        let row = Row { array, project: &self.derived.project_dir, values, number };
         let stdin = self.stdin.file().cloned().map(PathTemplate::from);
         for input in self.inputs.iter().filter_map(InputSpec::source).chain(&stdin) {
             row.check(input, &array.named_directories.readable)?;

@@ -96,7 +96,7 @@ impl Job {
     /// Sets the location of the project, which determines how its shared inputs are spelled.
     pub(crate) fn set_project_dir(&mut self, project: ProjectDir) {
         for input in self.shared_inputs.iter_mut().filter(|input| input.prefix_len == 0) {
-            self.translated_paths.add(&input.local_path, input.is_glob, &project);
+            self.derived.translated_paths.add(&input.local_path, input.is_glob, &project);
             // The path has only lost or gained leading directories, so it is still valid.
             if let Ok(respelled) =
                 DeclaredInput::new_shared(&project.relativize(&input.local_path, input.is_glob), input.is_glob)
@@ -104,7 +104,7 @@ impl Job {
                 *input = DeclaredInput { is_package: input.is_package, ..respelled };
             }
         }
-        self.project_dir = project;
+        self.derived.project_dir = project;
     }
 }
 
@@ -137,14 +137,14 @@ impl<'a> TaskCommand<'a> {
     pub fn new(job: &'a Job, values: &'a [Vec<u8>], number: u64) -> Self {
         let mut own_paths = TranslatedPaths::default();
         for path in job.inputs.iter().filter_map(InputSpec::path).chain(&job.outputs) {
-            own_paths.add_template(path, values, number, &job.project_dir, |path| path);
+            own_paths.add_template(path, values, number, &job.derived.project_dir, |path| path);
         }
         Self { job, values, number, own_paths }
     }
 
     /// Returns `false` if the command and the variables certainly stay as they are.
     pub fn has_translated_paths(&self) -> bool {
-        !self.own_paths.is_empty() || !self.job.translated_paths.is_empty()
+        !self.own_paths.is_empty() || !self.job.derived.translated_paths.is_empty()
     }
 
     /// Returns the program and its arguments.
@@ -218,8 +218,8 @@ impl<'a> TaskCommand<'a> {
                 pieces[*piece].text.remove(*offset);
             }
             // The agents of a batch from before format 6 may not know the placeholder.
-            let is_absolute =
-                (needs_absolute_paths || is_url_scheme(&text.bytes[..start])) && !self.job.project_dir.is_unknown();
+            let is_absolute = (needs_absolute_paths || is_url_scheme(&text.bytes[..start]))
+                && !self.job.derived.project_dir.is_unknown();
             let (piece, offset) = text.origins[start];
             pieces[piece]
                 .text
@@ -242,10 +242,10 @@ impl<'a> TaskCommand<'a> {
         let mut longest = None;
         for end in ends.take(MAX_WORD_ENDS) {
             let word = &bytes[start..end];
-            let path = comparable(word, &self.job.project_dir);
+            let path = comparable(word, &self.job.derived.project_dir);
             // On their own, `/` and `..` are more likely a division and the way back from a subdirectory.
             let is_named = word.iter().any(|byte| !b"./".contains(byte)) || text.placeholder_ends.contains(&end);
-            let is_declared = self.own_paths.includes(&path) || self.job.translated_paths.includes(&path);
+            let is_declared = self.own_paths.includes(&path) || self.job.derived.translated_paths.includes(&path);
             if is_named && is_declared && is_translatable(&normalize(word)) {
                 longest = Some(word);
                 if ends_word(&end) {
@@ -259,7 +259,7 @@ impl<'a> TaskCommand<'a> {
     /// Returns how many bytes at the start of `word` to replace, and their replacement. The names that the word shares
     /// with the task's path stay, so their quotes do too. Returns `None` if the replacement would need quotes.
     fn new_start(&self, word: &[u8], is_program: bool) -> Option<(usize, Vec<u8>)> {
-        let local_path = self.job.project_dir.local_path(word);
+        let local_path = self.job.derived.project_dir.local_path(word);
         let task_path = outside::to_task_path(&local_path);
         let mut new_names: Vec<&[u8]> = task_path.split(|byte| *byte == b'/').filter(|name| !name.is_empty()).collect();
         let mut old_start = word;

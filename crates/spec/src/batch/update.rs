@@ -114,7 +114,7 @@ pub fn diff_services(running: &[Job], reloaded: &[Job]) -> Result<Vec<ServiceUpd
         let fixed_ports = |job: &Job| job.service.iter().flat_map(fixed_port_resources).collect::<Vec<_>>();
         let property_changes = [
             ("replicas", new_service.values != old_service.values),
-            ("resources and labels", new_service.request != old_service.request),
+            ("resources and labels", new_service.limits.request != old_service.limits.request),
             // The manager may be of a release that would ignore the interpreter.
             ("interpreter", new_service.interpreter != old_service.interpreter),
             ("outputs", new_service.outputs != old_service.outputs),
@@ -167,7 +167,7 @@ mod tests {
         assert_eq!(error_message(&running[..1]), "cannot remove service 'web' from a running batch");
         assert_eq!(error_message(&[service("x", "1")]), "cannot add service 'x' to a running batch");
         let mut services_with_more_cpus = running.clone();
-        services_with_more_cpus[1].request.cpus = 2;
+        services_with_more_cpus[1].limits.request.cpus = 2;
         assert_eq!(
             error_message(&services_with_more_cpus),
             "cannot change the resources and labels of 'web' while it is running"

@@ -104,13 +104,13 @@ pub(super) fn read<'t>(
     let mut builder = settings.builder.clone();
     let job = &mut builder.job;
     job.name = name;
-    job.rerun = reader.section.parse_with("rerun", parse_rerun);
+    builder.rerun = reader.section.parse_with("rerun", parse_rerun);
     job.run = reader.read_run_spec().unwrap_or_default();
     job.is_persistent = reader.section.boolean("persistent") == Some(true);
     job.inputs = reader.read_inputs();
     job.outputs = reader.read_outputs();
     // The consumers are known only once all jobs are read.
-    job.temporary_for = (reader.section.boolean("temporary") == Some(true)).then(Vec::new);
+    job.derived.temporary_for = (reader.section.boolean("temporary") == Some(true)).then(Vec::new);
     let stdin = reader.section.string("stdin");
     job.stdin = match (stdin.and_then(|text| reader.parse_path(&text, spans.value_span("stdin"))), stdin_split) {
         (Some(file), Some((count, rules))) => StdinSpec::FilePart { file, count, rules, position },
@@ -118,7 +118,7 @@ pub(super) fn read<'t>(
     };
     job.env = reader.read_env(&settings);
     if job.is_command() {
-        job.limits = reader.read_limits(&settings, &mut spans);
+        job.limits.templates = reader.read_limits(&settings, &mut spans);
     } else {
         reader.require_fixed_limits(&settings, "a kernel job");
     }
@@ -142,7 +142,7 @@ pub(super) fn read<'t>(
     let inlined_files = files.iter().filter(|query| query.kind != FileQueryKind::Glob);
     let inlined_files =
         inlined_files.map(|query| InlinedFile { path: path_from_bytes(&query.path).into(), key: "array" }).collect();
-    builder.job.axis_files = files;
+    builder.job.derived.axis_files = files;
     builder.job.values = match array {
         Some(array) => JobValues::Array(array),
         // The columns are complete only once all jobs that join this one are read.

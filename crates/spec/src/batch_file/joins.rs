@@ -35,7 +35,7 @@ pub(super) fn resolve_columns(entries: &mut [JobEntry], errors: &mut ErrorCollec
     }
     for entry in entries {
         if entry.job.service.is_none() {
-            entry.job.column_names.clone_from(&entry.columns.names);
+            entry.job.derived.column_names.clone_from(&entry.columns.names);
         }
         if let JobValues::Deferred(deferred) = &mut entry.job.values {
             deferred.columns.clone_from(&entry.columns.names);

@@ -32,7 +32,7 @@ impl LastRun {
         base_dir: &Path,
     ) -> Vec<PathTemplate> {
         let unchanged = vec![PathTemplate { template: output.bind(row, number), is_optional: output.is_optional }];
-        let declared = match output.outputs(row, number, &job.project_dir).map(|mut all| all.pop()) {
+        let declared = match output.outputs(row, number, &job.derived.project_dir).map(|mut all| all.pop()) {
             Ok(Some(declared)) => declared,
             Ok(None) => return Vec::new(),
             Err(_) => return unchanged,

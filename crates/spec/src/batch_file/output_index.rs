@@ -108,14 +108,15 @@ impl OutputIndex {
         self.is_complete &= count <= max_tasks;
         for task_index in 0..count.min(max_tasks) as u32 {
             let (values, task_number) = entry.task_values_and_number(task_index);
-            let output = match template.outputs(&values, task_number, &entry.job.project_dir).map(|mut all| all.pop()) {
-                Ok(Some(output)) => output,
-                Ok(None) => continue,
-                Err(error) => {
-                    let (message, hint) = describe(&error, template, task_number);
-                    return Some(make_error(message, &hint));
-                }
-            };
+            let output =
+                match template.outputs(&values, task_number, &entry.job.derived.project_dir).map(|mut all| all.pop()) {
+                    Ok(Some(output)) => output,
+                    Ok(None) => continue,
+                    Err(error) => {
+                        let (message, hint) = describe(&error, template, task_number);
+                        return Some(make_error(message, &hint));
+                    }
+                };
             if is_glob {
                 // Index the pattern only if its matches have no anchor.
                 if output.local_dir.is_empty() {
@@ -227,7 +228,7 @@ impl OutputIndex {
             for task_index in 0..entry.array().count().min(MAX_CHECKED_TASKS) as u32 {
                 let (values, task_number) = entry.task_values_and_number(task_index);
                 let files = match input {
-                    Some(input) => input.expand(&values, task_number, &entry.job.project_dir),
+                    Some(input) => input.expand(&values, task_number, &entry.job.derived.project_dir),
                     None => entry.job.stdin_input(&values, task_number).map(Vec::from_iter),
                 };
                 let check = |file: &DeclaredInput| self.check_input(entries, file, job_index, base_dir);

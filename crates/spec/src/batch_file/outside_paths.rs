@@ -24,7 +24,7 @@ pub(super) fn unify_spellings(entries: &mut [JobEntry]) {
         return;
     }
     for JobEntry { job, .. } in entries.iter_mut().filter(|entry| entry.job.has_files()) {
-        let mut project = job.project_dir.clone();
+        let mut project = job.derived.project_dir.clone();
         project.parent_count = parent_count;
         job.set_project_dir(project);
     }
@@ -34,7 +34,7 @@ fn has_outside_output(entry: &JobEntry) -> bool {
     entry.job.outputs.iter().any(|path| {
         let mut texts =
             rows_with_distinct_starts(entry, path).map(|(values, number)| path.expand_text(&values, number));
-        texts.any(|text| outside::is_outside(&entry.job.project_dir.local_path(&text)))
+        texts.any(|text| outside::is_outside(&entry.job.derived.project_dir.local_path(&text)))
     })
 }
 
@@ -42,7 +42,7 @@ fn has_outside_output(entry: &JobEntry) -> bool {
 fn count_reached_parents(entry: &JobEntry) -> usize {
     let job = &entry.job;
     let count = |path: &[u8]| {
-        job.project_dir.local_path(path).split(|byte| *byte == b'/').take_while(|name| *name == b"..").count()
+        job.derived.project_dir.local_path(path).split(|byte| *byte == b'/').take_while(|name| *name == b"..").count()
     };
     let mut highest = job.shared_inputs.iter().map(|input| count(&input.local_path)).max().unwrap_or(0);
     for path in job.inputs.iter().filter_map(InputSpec::source).chain(&job.outputs) {
@@ -97,7 +97,7 @@ fn share_outputs(entries: &mut [JobEntry]) {
             }
         }
         let job = &mut entries[index].job;
-        job.translated_paths.extend(if job.sync.is_some() { &earlier } else { &received });
+        job.derived.translated_paths.extend(if job.sync.is_some() { &earlier } else { &received });
         earlier_outputs[index] = earlier;
     }
 }
@@ -111,7 +111,7 @@ fn output_paths(entry: &JobEntry) -> TranslatedPaths {
     for output in &entry.job.outputs {
         let fixed_len = known_part(&text_with_unknowns(output)).len();
         for (values, number) in rows_with_distinct_starts(entry, output) {
-            paths.add_template(output, &values, number, &entry.job.project_dir, |path| {
+            paths.add_template(output, &values, number, &entry.job.derived.project_dir, |path| {
                 if !output.has_placeholders() {
                     path
                 } else if fixed_len > 0 {
@@ -129,7 +129,7 @@ fn find_named_directories(entries: &[JobEntry]) -> NamedDirectories {
     let mut directories = NamedDirectories::default();
     for job in entries.iter().map(|entry| &entry.job) {
         let shared = job.shared_inputs.iter().map(|input| input.local_path.clone());
-        let globs = job.axis_files.iter().map(|query| query.path.clone());
+        let globs = job.derived.axis_files.iter().map(|query| query.path.clone());
         let outputs = job.outputs.iter().map(|output| text_with_unknowns(output));
         let inputs = input_templates(job).map(text_with_unknowns).chain(shared).chain(globs);
         directories.writable.extend(outputs.filter_map(|text| named_path(job, &text)));
@@ -141,5 +141,5 @@ fn find_named_directories(entries: &[JobEntry]) -> NamedDirectories {
 
 /// Returns the part of a declared path that is the same for all tasks, if it is outside the project.
 fn named_path(job: &Job, text: &[u8]) -> Option<Vec<u8>> {
-    Some(job.project_dir.local_path(known_part(text))).filter(|path| outside::is_outside(path) && path != b"/")
+    Some(job.derived.project_dir.local_path(known_part(text))).filter(|path| outside::is_outside(path) && path != b"/")
 }

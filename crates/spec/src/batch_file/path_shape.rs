@@ -37,7 +37,7 @@ pub(super) struct PathShape {
 
 impl PathShape {
     pub(super) fn of_template(template: &Template, job: &Job) -> Self {
-        Self::new(&job.project_dir.relativize(&text_with_unknowns(template), /* is_glob */ false))
+        Self::new(&job.derived.project_dir.relativize(&text_with_unknowns(template), /* is_glob */ false))
     }
 
     pub(super) fn new(path: &[u8]) -> Self {

@@ -17,15 +17,15 @@ use crate::hosts::StaticHostInfo;
 pub(super) fn check_rows(entry: &JobEntry, errors: &mut ErrorCollector) {
     let JobEntry { job, spans, .. } = entry;
     let is_known = |(_, template)| job.values.can_expand(template);
-    if !job.limits.has_placeholders()
-        || !job.limits.templates().all(is_known)
+    if !job.limits.templates.has_placeholders()
+        || !job.limits.templates.iter().all(is_known)
         || entry.array().count() > MAX_TASKS_WITHOUT_CONFIRMATION
     {
         return;
     }
     for index in 0..entry.array().count() as u32 {
         let (values, task_number) = entry.task_values_and_number(index);
-        if let Err(error) = job.row_limits(&values, task_number) {
+        if let Err(error) = job.limits.for_row(&values, task_number) {
             let message = format!("job '{}': {error}", job.name);
             return errors.add(spans.value_span(error.option.key()), message, error.hint().unwrap_or_default());
         }
@@ -41,7 +41,7 @@ pub(super) fn check_satisfiable(
     hosts: &[StaticHostInfo],
     errors: &mut ErrorCollector,
 ) {
-    let request = &job.request;
+    let request = &job.limits.request;
     if hosts.is_empty() || hosts.iter().any(|host| host.may_satisfy(request)) {
         return;
     }

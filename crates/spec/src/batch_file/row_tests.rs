@@ -28,7 +28,10 @@ fn commands(jobs: &[&str]) -> Vec<String> {
 fn variables_keep_their_type_and_leave_other_braces_alone() {
     let keys = "name = 'a' | shell = 'x' | cpus = '{n}' | memory = '{n}GiB' | resources = { env = '{n}' } | setup = 'echo ${n} {m} {{'";
     let job = parse_jobs(&[keys]).unwrap().entries.remove(0).job;
-    assert_eq!((job.request.cpus, job.request.memory_bytes, job.request.resources["env"]), (3, 3 << 30, 3));
+    assert_eq!(
+        (job.limits.request.cpus, job.limits.request.memory_bytes, job.limits.request.resources["env"]),
+        (3, 3 << 30, 3)
+    );
     assert_eq!(job.setup.unwrap(), b"echo ${n} {m} {{");
     assert_eq!(
         commands(&["name = 'a' | array = { env = ['{n}'] } | command = ['x', '{env}-{n:02}-{sheet.}']"]),
@@ -92,14 +95,14 @@ fn limits_follow_the_row_and_override_defaults() {
     .unwrap();
     let limits = |job: usize, index| {
         let (values, number) = file.entries[job].task_values_and_number(index);
-        let limits = file.entries[job].job.row_limits(&values, number).unwrap();
+        let limits = file.entries[job].job.limits.for_row(&values, number).unwrap();
         (limits.cpus, limits.memory_sizes_bytes, limits.timeout_ms)
     };
     assert_eq!(limits(0, 0), (1, vec![1 << 30, 3 << 30], 1_000));
     assert_eq!(limits(0, 1), (4, vec![4 << 30], 2_000));
     assert_eq!(limits(1, 0), (9, vec![1 << 30], 0));
-    assert_eq!(file.entries[0].job.request.cpus, 0, "the default is no lower bound");
-    assert!(file.entries[1].job.limits.is_empty());
+    assert_eq!(file.entries[0].job.limits.request.cpus, 0, "the default is no lower bound");
+    assert!(file.entries[1].job.limits.templates.is_empty());
 }
 
 #[test]

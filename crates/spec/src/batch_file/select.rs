@@ -71,7 +71,7 @@ pub fn hide_outputs_of_absent_rows(file: &mut BatchFile, created_paths: &dyn Fn(
         let inherited = job.dependencies.iter().flat_map(|dependency| &patterns_by_job[dependency.job.0 as usize]);
         let mut patterns: BTreeSet<Vec<u8>> = inherited.cloned().collect();
         if job.has_files() {
-            job.earlier_outputs.omitted_patterns.clone_from(&patterns);
+            job.derived.earlier_outputs.omitted_patterns.clone_from(&patterns);
         }
         let (has_optional_rows, skipped_shapes) = (job.values.has_optional_rows(), skipped_output_shapes(job));
         if !job.accumulates && (has_optional_rows || !skipped_shapes.is_empty()) {

@@ -19,7 +19,7 @@ use super::job::{self, FileScope, JobReader};
 use super::settings::InheritableSettings;
 use super::template::TemplateScope;
 use crate::batch::service::{LivenessSpec, ProbeSpec, ServiceSettings};
-use crate::batch::{AxisValues, Job, JobBuilder, JobValues, RunSpec, TaskArray, Workdir};
+use crate::batch::{AxisValues, Job, JobBuilder, JobValues, Limits, RunSpec, TaskArray, Workdir};
 
 const SERVICE_SCHEMA: SectionSchema = SectionSchema {
     name: "[[service]]",
@@ -144,7 +144,7 @@ pub(super) fn read<'t>(
     let mut settings = InheritableSettings { env: defaults.env.clone(), ..InheritableSettings::default() };
     settings.builder.job.interpreter.clone_from(&defaults.builder.job.interpreter);
     settings.builder.job.setup.clone_from(&defaults.builder.job.setup);
-    settings.builder.job.request.constraints.clone_from(&defaults.builder.job.request.constraints);
+    settings.builder.job.limits.request.constraints.clone_from(&defaults.builder.job.limits.request.constraints);
     let settings = settings.with_overrides(&mut section);
     let is_stateful = section.boolean("stateful");
     let ports = read_ports(&mut section);
@@ -179,6 +179,7 @@ pub(super) fn read<'t>(
         stop_timeout,
         state: is_stateful.or(can_restart.then_some(false)).into(),
     };
+    // For `--reuse`, a field that is added here must also be hashed in the engine's `service_identity`.
     let job = Job {
         name,
         run,
@@ -192,7 +193,7 @@ pub(super) fn read<'t>(
         env,
         interpreter: settings.builder.job.interpreter,
         setup: settings.builder.job.setup,
-        request: settings.builder.job.request,
+        limits: Limits { request: settings.builder.job.limits.request, ..Limits::default() },
         retries: Some(max_restarts),
         retry_wait: Some(restart_delay),
         dependencies,

@@ -51,18 +51,18 @@ impl InheritableSettings {
         set_if_some(&mut job.reuse, section.boolean("reuse").map(policy));
         let limits = &mut self.limits;
         set_if_some(
-            &mut job.request.cpus,
+            &mut job.limits.request.cpus,
             read_limit(section, "cpus", limits, |section, key| section.integer(key, 1..=MAX_CPUS)),
         );
-        set_if_some(&mut job.request.memory_bytes, read_limit(section, "memory", limits, SectionReader::memory));
-        set_if_some(&mut job.request.resources, section.resource_counts("resources", 1..=1_000_000));
+        set_if_some(&mut job.limits.request.memory_bytes, read_limit(section, "memory", limits, SectionReader::memory));
+        set_if_some(&mut job.limits.request.resources, section.resource_counts("resources", 1..=1_000_000));
         set_if_some(
-            &mut job.request.constraints,
+            &mut job.limits.request.constraints,
             section.parse_with("where", parse_where).map(|constraints| constraints.0),
         );
         set_if_some(&mut job.interpreter, section.parse_with("interpreter", Interpreter::parse));
         set_if_some(
-            &mut job.timeout,
+            &mut job.limits.timeout,
             read_limit(section, "timeout", limits, |section, key| section.timeout(key).map(Some)),
         );
         set_if_some(&mut job.retries, section.integer("retries", 0..=1_000_000));

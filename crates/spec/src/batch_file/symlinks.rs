@@ -47,7 +47,7 @@ pub(super) fn check(
     let mut warnings = Vec::new();
     for LinkedRead { producer, cause } in find_linked_reads(&jobs, base_dir) {
         let JobEntry { job, spans, .. } = &entries[producer];
-        if job.temporary_for.is_some() {
+        if job.derived.temporary_for.is_some() {
             errors.add(spans.value_span("temporary"), format!("{cause}, so they cannot be temporary"), HINT);
         } else if is_detached {
             errors.add(spans.value_span("outputs"), format!("{cause}, which a detached batch cannot follow"), HINT);

@@ -15,7 +15,7 @@ pub(super) fn find_consumers(entries: &mut [JobEntry], errors: &mut ErrorCollect
     let dependents = find_dependents(entries.iter().map(|entry| &entry.job));
     for index in 0..entries.len() {
         let JobEntry { job, spans, is_valid, .. } = &entries[index];
-        if job.temporary_for.is_none() || !is_valid {
+        if job.derived.temporary_for.is_none() || !is_valid {
             continue;
         }
         let successors = find_successors(index, &dependents);
@@ -40,7 +40,8 @@ pub(super) fn find_consumers(entries: &mut [JobEntry], errors: &mut ErrorCollect
             let hint = format!("add inputs = [{{ job = \"{name}\" }}] to the job that needs them, or remove the key");
             report(format!("'{name}' is temporary, but no job reads its outputs"), &hint);
         }
-        entries[index].job.temporary_for = Some(consumers.iter().map(|consumer| consumer.name.clone()).collect());
+        entries[index].job.derived.temporary_for =
+            Some(consumers.iter().map(|consumer| consumer.name.clone()).collect());
     }
 }
 

@@ -5,6 +5,7 @@ use std::time::Duration;
 use titan_manager::WorkerCapacity;
 
 use super::*;
+use crate::batch::Rerun;
 
 const EXAMPLE_FILE: &str = include_str!("example.toml");
 
@@ -59,7 +60,7 @@ fn parses_example_file() {
         [(1, false), (2, false)]
     );
     assert_eq!(
-        (join_job.request.cpus, join_job.retries, join_job.timeout),
+        (join_job.limits.request.cpus, join_job.retries, join_job.limits.timeout),
         (4, Some(1), Some(Duration::from_secs(600)))
     );
 }
@@ -98,7 +99,10 @@ fn legacy_batch_skips_newer_checks() {
     let legacy_file = Some(LegacyBatchFile { text: text.to_owned(), ..LegacyBatchFile::default() });
     let context = BatchFileContext { legacy_file, ..BatchFileContext::default() };
     let file = parse(Path::new("b.toml"), "b.toml", text, &context).unwrap();
-    assert_eq!((file.entries[0].job.timeout, file.entries[0].job.request.memory_bytes), (Some(Duration::ZERO), 16));
+    assert_eq!(
+        (file.entries[0].job.limits.timeout, file.entries[0].job.limits.request.memory_bytes),
+        (Some(Duration::ZERO), 16)
+    );
 }
 
 #[test]
@@ -441,11 +445,11 @@ fn former_names_are_refused_with_the_current_name() {
 fn idempotent_key_controls_rerun_settings() {
     let rerun_settings = |line: &str| {
         let file = parse_in(project_dir().path(), &format!("[[job]]\nname = 'a'\nshell = 'true'\n{line}")).unwrap();
-        (file.entries[0].job.is_idempotent, file.entries[0].job.rerun)
+        file.entries[0].job.rerun
     };
-    assert_eq!(rerun_settings(""), (false, None));
-    assert_eq!(rerun_settings("idempotent = true"), (true, None));
-    assert_eq!(rerun_settings("idempotent = false"), (false, Some(titan_manager::RerunPolicy::Lost)));
+    assert_eq!(rerun_settings(""), Rerun::Unspecified);
+    assert_eq!(rerun_settings("idempotent = true"), Rerun::Idempotent);
+    assert_eq!(rerun_settings("idempotent = false"), Rerun::Policy(titan_manager::RerunPolicy::Lost));
 }
 
 #[test]
@@ -460,7 +464,7 @@ fn defaults_apply_only_to_jobs_that_support_them() {
     let kernel_job = "[[job]]\nname = 'k'\nkernel = 'mandelbrot'\noutputs = ['a.png']\n";
     let defaults = "[defaults]\ngpus = 1\nexclude = ['x']\ncheckpoint_interval = '5s'\n";
     let file = parse_in(Path::new("."), &format!("{defaults}{kernel_job}[[job]]\nname = 'c'\nshell = 'x'")).unwrap();
-    let gpus: Vec<u32> = file.entries.iter().map(|entry| entry.job.request.gpu_thousandths).collect();
+    let gpus: Vec<u32> = file.entries.iter().map(|entry| entry.job.limits.request.gpu_thousandths).collect();
     assert_eq!(gpus, [0, 1_000]);
     assert_rejected(&format!("{kernel_job}sync = false"), "a kernel job cannot have 'sync'");
     assert_rejected(&format!("{kernel_job}exclude = []"), "exclude has no effect without sync = true\n");

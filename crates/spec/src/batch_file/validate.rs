@@ -149,7 +149,7 @@ fn check_program_is_input(entry: &JobEntry, base_dir: &Path, errors: &mut ErrorC
         // Only the output type can test whether its pattern covers a path, so parse the input as an output. Inputs and
         // outputs have the same pattern syntax.
         InputSpec::Path(path) => {
-            let outputs = path.outputs(&values, task_number, &entry.job.project_dir).unwrap_or_default();
+            let outputs = path.outputs(&values, task_number, &entry.job.derived.project_dir).unwrap_or_default();
             outputs.iter().any(|output| output.pattern.covers(&outside::to_task_path(task_path)))
         }
     };

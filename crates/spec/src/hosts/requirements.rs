@@ -90,7 +90,8 @@ impl Batch {
     pub fn assign_job_to_each_host(&mut self, job: &Job) -> Result<(), RequirementError> {
         let host_infos = StaticHostInfo::for_cluster(&self.cluster);
         let hosts = std::mem::take(&mut self.cluster.hosts).into_iter().zip(host_infos);
-        self.cluster.hosts = hosts.filter(|(_, info)| info.may_satisfy(&job.request)).map(|(host, _)| host).collect();
+        self.cluster.hosts =
+            hosts.filter(|(_, info)| info.may_satisfy(&job.limits.request)).map(|(host, _)| host).collect();
         let job_for_host = |host: &Host| Job { values: JobValues::OnHost(host.name.clone()), ..job.clone() };
         self.jobs = self.cluster.hosts.iter().map(job_for_host).collect();
         if self.jobs.is_empty() { Err(RequirementError::NoHost) } else { Ok(()) }

@@ -10,7 +10,6 @@ use std::sync::Arc;
 
 use titan_manager::{AcceptedResult, HostId, TaskLifecycle, TaskOutcome, WasteReason};
 use titan_proto::command::ProcessExit;
-use titan_proto::failure::FailureReason;
 use titan_proto::id::{AttemptId, TaskId};
 use titan_proto::message::ResultSummary;
 
@@ -74,7 +73,7 @@ pub struct AttemptRecord {
     pub run_time_us: Option<u64>,
     pub process: Option<ProcessExit>,
     /// Why the attempt failed.
-    pub reason: Option<Arc<FailureReason>>,
+    pub reason: Option<Arc<String>>,
     /// Whether the attempt failed because of its task and not because of its host.
     pub is_task_fault: bool,
     /// Whether the attempt's result was stored as that of its task.
@@ -128,7 +127,7 @@ impl AttemptRecord {
         matches!(self.status, AttemptStatus::Scheduled | AttemptStatus::Running)
     }
 
-    pub(super) fn set_failure(&mut self, reason: Arc<FailureReason>, is_task_fault: bool) {
+    pub(super) fn set_failure(&mut self, reason: Arc<String>, is_task_fault: bool) {
         self.reason = Some(reason);
         self.is_task_fault = is_task_fault;
     }

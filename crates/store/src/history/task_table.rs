@@ -1,6 +1,7 @@
 //! Stores the outcome and values of every task, compactly enough for millions of tasks.
 
 use std::collections::HashSet;
+use std::hash::Hash;
 use std::sync::Arc;
 
 use titan_manager::{TaskCounts, TaskLifecycle, TaskOutcome};
@@ -63,6 +64,7 @@ pub(super) struct TaskTable {
     value_ranges: PerTask<std::ops::Range<usize>>,
     /// Many tasks usually fail for the same reason, which is stored once.
     reasons: HashSet<Arc<FailureReason>>,
+    attempt_messages: HashSet<Arc<String>>,
 }
 
 impl TaskTable {
@@ -120,7 +122,7 @@ impl TaskTable {
     }
 
     pub(super) fn finish(&mut self, outcome: &TaskOutcome, attempt: Option<AttemptIndex>, at_ms: u64) {
-        let reason = outcome.reason.as_ref().map(|reason| self.intern_reason(reason));
+        let reason = outcome.reason.as_ref().map(|reason| intern(&mut self.reasons, reason));
         let finished =
             FinishedTask { state: outcome.state, attempt_count: outcome.attempt_count, attempt, reason, at_ms };
         *self.outcomes.get_mut(outcome.task) = Some(finished);
@@ -142,11 +144,8 @@ impl TaskTable {
         self.outcomes.get_mut(task).take_if(|outcome| outcome.state == TaskLifecycle::Cancelled);
     }
 
-    pub(super) fn intern_reason(&mut self, reason: &FailureReason) -> Arc<FailureReason> {
-        if !self.reasons.contains(reason) {
-            self.reasons.insert(Arc::new(reason.clone()));
-        }
-        Arc::clone(self.reasons.get(reason).expect("the reason was inserted above"))
+    pub(super) fn intern_message(&mut self, message: &String) -> Arc<String> {
+        intern(&mut self.attempt_messages, message)
     }
 
     pub(super) fn set_values(&mut self, task: TaskId, values: &[Vec<u8>]) {
@@ -165,4 +164,12 @@ impl TaskTable {
             &self.value_bytes[start..self.value_ends[position]]
         })
     }
+}
+
+/// Returns the copy of `value` that all equal values share.
+fn intern<T: Clone + Eq + Hash>(values: &mut HashSet<Arc<T>>, value: &T) -> Arc<T> {
+    if !values.contains(value) {
+        values.insert(Arc::new(value.clone()));
+    }
+    Arc::clone(values.get(value).expect("the value was inserted above"))
 }

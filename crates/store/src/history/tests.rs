@@ -53,7 +53,7 @@ fn running(number: u32, at_ms: u64) -> JournalEntry {
 }
 
 fn attempt_failed(index: u32, number: u32, at_ms: u64) -> JournalEntry {
-    let (task, attempt, reason) = (task(index), attempt(number), FailureReason::decode("exit 1"));
+    let (task, attempt, reason) = (task(index), attempt(number), "exit 1".to_owned());
     record(ManagerRecord::AttemptFailed { task, attempt, host: HOST, reason, is_task_fault: true }, at_ms)
 }
 
@@ -71,7 +71,7 @@ fn finished(index: u32, state: TaskLifecycle, attempt_number: Option<u32>, reaso
         host: attempt_number.map(|_| HOST),
         has_result: false,
         process: None,
-        reason: reason.map(FailureReason::decode),
+        reason: reason.map(FailureReason::from),
     };
     record(ManagerRecord::TaskFinished { outcome, summary: None }, 9_000)
 }

@@ -6,6 +6,7 @@ use std::time::Duration;
 use titan_agent::core::AttemptCompletion;
 use titan_proto::capture::{self, CaptureChannel, MAX_RECORD_BYTES};
 use titan_proto::command::ProcessExit;
+use titan_proto::failure::{FailureKind, FailureReason};
 use titan_proto::files::{ContentSource, FileEntry, FileEntryKind, encode_entry};
 use titan_proto::id::AttemptId;
 use titan_proto::message::{AttemptOutcome, FailureCause, ResultSummary};
@@ -161,14 +162,14 @@ impl SimCommand {
             CommandExit::Success => (AttemptOutcome::Completed(summary), Some(0)),
             CommandExit::Failure => (
                 AttemptOutcome::Failed {
-                    reason: "exit code 1".to_owned(),
+                    reason: "exit code 1".into(),
                     cause: FailureCause::Task,
                     result: Some(summary),
                 },
                 Some(1),
             ),
             CommandExit::OutOfMemory => {
-                let reason = "killed: memory limit exceeded".to_owned();
+                let reason = FailureReason::new(FailureKind::MemoryLimitExceeded, "out of memory");
                 (AttemptOutcome::Failed { reason, cause: FailureCause::Task, result: Some(summary) }, None)
             }
             CommandExit::Stopped => (AttemptOutcome::Cancelled, None),

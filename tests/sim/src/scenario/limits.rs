@@ -54,10 +54,10 @@ impl SimScenario {
     /// Gives a job of the batch its planned limits.
     pub(crate) fn set_limits(&self, job_index: usize, job: &mut Job) {
         let Some(plan) = self.jobs[job_index].limits else { return };
-        job.limits.memory = MEMORY_SIZES_BYTES.map(|bytes| bytes.to_string().as_bytes().into()).into();
+        job.limits.templates.memory = MEMORY_SIZES_BYTES.map(|bytes| bytes.to_string().as_bytes().into()).into();
         let placeholder = match plan {
             LimitPlan::Uniform => {
-                job.request.memory_bytes = MEMORY_SIZES_BYTES[0];
+                job.limits.request.memory_bytes = MEMORY_SIZES_BYTES[0];
                 return;
             }
             LimitPlan::ByValue => Placeholder::Edited {
@@ -73,9 +73,9 @@ impl SimScenario {
             template
         };
         // The appended digit keeps the amounts above zero.
-        job.limits.memory[0] = with_suffix("9MiB");
-        job.limits.timeout = Some(with_suffix("9h"));
-        job.limits.cpus = self.has_cores_by_number(job_index).then(|| with_suffix(""));
+        job.limits.templates.memory[0] = with_suffix("9MiB");
+        job.limits.templates.timeout = Some(with_suffix("9h"));
+        job.limits.templates.cpus = self.has_cores_by_number(job_index).then(|| with_suffix(""));
     }
 
     /// Returns the limits that a task's attempts may have, in order. The list is empty if its job has none.

@@ -62,7 +62,7 @@ fn staging_results(events: &[FetchEvent]) -> Vec<(u32, Result<(), String>)> {
     let staging_result = |event: &FetchEvent| match event {
         FetchEvent::Staged { attempt, result: Ok(_) } => Some((attempt.number, Ok(()))),
         FetchEvent::Staged { attempt, result: Err(AttemptOutcome::Failed { reason, .. }) } => {
-            Some((attempt.number, Err(reason.clone())))
+            Some((attempt.number, Err(reason.to_string())))
         }
         _ => None,
     };

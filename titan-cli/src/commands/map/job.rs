@@ -13,11 +13,11 @@ use titan_config::templates::{ShellTemplate, Template};
 use titan_config::text::printable;
 use titan_config::{Diagnostic, Error};
 use titan_manager::ResourceRequest;
-use titan_spec::batch::VenvSource;
 use titan_spec::batch::builder::{JobError, JobErrorKind, JobOption};
 use titan_spec::batch::job::EnvVar;
 use titan_spec::batch::persistent::PersistentError;
 use titan_spec::batch::{Batch, InputSpec, Job, JobBuilder, LimitTemplates, PathTemplate, RunSpec, StdinSpec, Workdir};
+use titan_spec::batch::{Limits, PackageEnvironment, VenvSource};
 use titan_spec::glob::ExcludePattern;
 use titan_spec::paths::{DeclaredInput, PathError};
 use titan_spec::project_dir::ProjectDir;
@@ -67,7 +67,7 @@ pub(crate) fn build(
         interpreter: values.interpreter.clone(),
         is_persistent: process.persistent,
         is_embedded: process.embedded,
-        python_version: process.python,
+        environment: PackageEnvironment { python_version: process.python, ..PackageEnvironment::default() },
         stdin: match &process.stdin {
             None => chunk_stdin.unwrap_or_default(),
             Some(stdin) if stdin == "-" => StdinSpec::Saved,
@@ -77,25 +77,27 @@ pub(crate) fn build(
         outputs: files.outputs.iter().chain(&files.trc).map(to_path).collect::<Result<_, _>>()?,
         env,
         setup: process.setup.as_ref().map(|setup| setup.as_bytes().to_vec()),
-        limits: LimitTemplates {
-            cpus: process.cpus.as_deref().map(parse_limit).transpose()?,
-            memory: process
-                .memory
-                .as_deref()
-                .into_iter()
-                .flat_map(split_sizes)
-                .map(parse_limit)
-                .collect::<Result<_, _>>()?,
-            timeout: process.timeout.as_deref().map(parse_limit).transpose()?,
+        limits: Limits {
+            request: ResourceRequest {
+                resources: process.resources.iter().cloned().collect(),
+                constraints: process.label_constraints.iter().flat_map(|labels| labels.0.clone()).collect(),
+                ..ResourceRequest::default()
+            },
+            timeout: None,
+            templates: LimitTemplates {
+                cpus: process.cpus.as_deref().map(parse_limit).transpose()?,
+                memory: process
+                    .memory
+                    .as_deref()
+                    .into_iter()
+                    .flat_map(split_sizes)
+                    .map(parse_limit)
+                    .collect::<Result<_, _>>()?,
+                timeout: process.timeout.as_deref().map(parse_limit).transpose()?,
+            },
         },
-        rerun: process.rerun,
         nice: process.nice.unwrap_or(0),
         discards_output: printing.no_output && printing.results.is_none(),
-        request: ResourceRequest {
-            resources: process.resources.iter().cloned().collect(),
-            constraints: process.label_constraints.iter().flat_map(|labels| labels.0.clone()).collect(),
-            ..ResourceRequest::default()
-        },
         ..Job::default()
     };
     let parse_workdir = |text: &OsString| {
@@ -114,6 +116,7 @@ pub(crate) fn build(
         checkpoint: files.checkpoint.as_ref().map(to_template).transpose()?,
         checkpoint_interval: files.checkpoint_interval,
         idempotent: process.idempotent.then_some(true),
+        rerun: process.rerun,
     };
     let job = builder.build().map_err(|error| convert_job_error(&error, args))?;
     if let (Workdir::Path(_), Some(directory)) = (&job.workdir, &process.workdir) {
@@ -365,7 +368,10 @@ mod tests {
 
     #[test]
     fn rerun_flag_sets_the_policy() {
-        assert_eq!(job_from_flags("--rerun lost -o {} x").unwrap().rerun, Some(titan_manager::RerunPolicy::Lost));
+        assert_eq!(
+            job_from_flags("--rerun lost -o {} x").unwrap().rerun,
+            titan_spec::batch::Rerun::Policy(titan_manager::RerunPolicy::Lost)
+        );
     }
 
     #[test]

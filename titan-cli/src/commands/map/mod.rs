@@ -126,9 +126,9 @@ pub(crate) fn run(args: &MapArgs) -> Result<u8, CliError> {
     if let Some(error) = task_inputs.early_error.take() {
         return Err(Error::from(error).into());
     }
-    if can_read_ahead && job.limits.has_placeholders() {
+    if can_read_ahead && job.limits.templates.has_placeholders() {
         for (task_number, values) in (1..).zip(task_inputs.peek(VALIDATED_ROWS)) {
-            job.row_limits(&values, task_number).map_err(Error::from)?;
+            job.limits.for_row(&values, task_number).map_err(Error::from)?;
         }
     }
     set_jobs(args, &mut batch, job)?;
@@ -294,7 +294,7 @@ fn check_first_tasks(args: &MapArgs, batch: &Batch, task_inputs: &mut TaskInputs
     };
     let command: Vec<Vec<u8>> = command.iter().map(CommandArg::preview).collect();
     checks::check_shell_function(&batch.cluster, &command, &job.env)?;
-    batch.check_allocations(&job.request).map_err(Error::from)?;
+    batch.check_allocations(&job.limits.request).map_err(Error::from)?;
     if should_check_files {
         undeclared_inputs::check(batch, job, &command, first_values.as_ref())?;
     }

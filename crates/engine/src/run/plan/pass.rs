@@ -266,7 +266,7 @@ impl Pass {
             (Ok(reuse), None, _) => Ok((reuse, caveats)),
             (Err(reason), ..)
                 if self.plan.options.is_dry_run
-                    && self.job(task.job).has_venv
+                    && self.job(task.job).environment.has_venv()
                     && reason.may_be_python_environment() =>
             {
                 Err(Prediction::DependsOnVenv)

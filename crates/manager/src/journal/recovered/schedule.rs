@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use titan_proto::failure::FailureReason;
 use titan_proto::id::{AttemptId, JobId, TaskId};
 use titan_proto::service::ServiceEndpoint;
 use titan_proto::time::Timestamp;
@@ -49,7 +50,7 @@ pub(crate) struct RecoveredSchedule {
 pub(crate) struct RecoveredHosts {
     pub(crate) faults: BTreeMap<HostId, (SavedFaults, Timestamp)>,
     /// For each task, the hosts that cannot run it, each with the reason.
-    pub(crate) excluded_by_task: BTreeMap<TaskId, BTreeMap<HostId, String>>,
+    pub(crate) excluded_by_task: BTreeMap<TaskId, BTreeMap<HostId, FailureReason>>,
     /// For each job, the hosts that cannot run it, each with the reason.
     pub(crate) excluded_by_job: BTreeMap<JobId, BTreeMap<HostId, String>>,
     pub(crate) evidence: EvidenceTable,
@@ -92,7 +93,7 @@ pub(crate) struct RollingUpdate {
     pub(crate) failures: BTreeMap<u32, String>,
     /// Replicas that have exhausted their restarts during the update, each with its failure reason. They fail unless
     /// the service is updated again.
-    pub(crate) suspended: BTreeMap<u32, String>,
+    pub(crate) suspended: BTreeMap<u32, FailureReason>,
 }
 
 impl RollingUpdate {
@@ -124,10 +125,10 @@ impl RecoveredSchedule {
             }
             ManagerRecord::AttemptFailed { task, attempt, host, reason, is_task_fault } => {
                 self.hosts.evidence.record_failure(task.job, *host, reason, *is_task_fault, Duration::ZERO, timestamp);
-                self.last_failures.entry(task.job).or_default().insert(task.index, reason.to_string());
+                self.last_failures.entry(task.job).or_default().insert(task.index, reason.clone());
                 let Some(RecoveredService { update, .. }) = self.services.get_mut(&task.job) else { return };
                 if update.last_old_version_attempt.is_some_and(|last_old_attempt| *attempt > last_old_attempt) {
-                    update.failures.insert(task.index, reason.to_string());
+                    update.failures.insert(task.index, reason.clone());
                 }
             }
             ManagerRecord::MemoryRaised { task, raise, .. } => {
@@ -147,6 +148,13 @@ impl RecoveredSchedule {
             }
             SavedState::Retries { task, state } => {
                 self.retries.insert(task, (*state, timestamp));
+            }
+            SavedState::OldTaskExcluded { task, host, message } => {
+                self.hosts
+                    .excluded_by_task
+                    .entry(task)
+                    .or_default()
+                    .insert(host, FailureReason::from_old_message(&message));
             }
             SavedState::TaskExcluded { task, host, reason } => {
                 self.hosts.excluded_by_task.entry(task).or_default().insert(host, reason);
@@ -175,6 +183,12 @@ impl RecoveredSchedule {
             }
             SavedState::ReplicasOutdated { job, last_attempt } => {
                 self.service_mut(job).update.last_stale_address_attempt = Some(last_attempt);
+            }
+            SavedState::OldReplicaSuspended { task, message } => {
+                self.service_mut(task.job)
+                    .update
+                    .suspended
+                    .insert(task.index, FailureReason::from_old_message(&message));
             }
             SavedState::ReplicaSuspended { task, reason } => {
                 self.service_mut(task.job).update.suspended.insert(task.index, reason);

@@ -15,7 +15,7 @@ fn commit_success_event() -> ManagerEvent {
 }
 
 fn commit_failure_event(error: &str) -> ManagerEvent {
-    ManagerEvent::Committed { task: task(0), error: Some(error.to_owned()) }
+    ManagerEvent::Committed { task: task(0), error: Some(error.into()) }
 }
 
 #[test]

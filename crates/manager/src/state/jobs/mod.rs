@@ -15,6 +15,7 @@ use std::ops::{Index, IndexMut, Range};
 use std::sync::Arc;
 use std::time::Duration;
 
+use titan_proto::failure::FailureReason;
 use titan_proto::id::{AttemptId, JobId, TaskId};
 
 use super::services::ServiceTable;
@@ -61,7 +62,7 @@ pub(crate) struct ManagedJob {
     /// The total run time of the completed tasks that were not reused, and their number.
     run_times: (Duration, u32),
     /// Hosts on which the job's setup has failed, each with the reported reason.
-    pub(crate) excluded_hosts: BTreeMap<HostId, String>,
+    pub(crate) excluded_hosts: BTreeMap<HostId, FailureReason>,
 }
 
 impl ManagedJob {
@@ -167,7 +168,7 @@ impl JobTable {
             spec.service.is_some() || spec.dependencies.iter().any(|dependency| self[dependency.job].involves_service);
         let raises = schedule.memory_raises.remove(&job).unwrap_or_default();
         let row_table = spec.row_limits.clone().map(|source| Box::new(RowTable::new(source, raises)));
-        let excluded_hosts = spec.excluded_hosts.clone();
+        let excluded_hosts = spec.excluded_hosts.iter().map(|(host, reason)| (*host, reason.as_str().into())).collect();
         self.jobs.push(ManagedJob {
             spec: JobSpec { is_closed: false, task_count: 0, ..spec },
             tasks: TaskList::default(),
@@ -345,7 +346,7 @@ impl JobTable {
 
     /// Records that a job's setup failed on a host. Returns true if the host was not already excluded.
     pub(crate) fn exclude_host(&mut self, job: JobId, host: HostId, reason: String) -> bool {
-        let is_new = self.job_mut(job).excluded_hosts.insert(host, reason).is_none();
+        let is_new = self.job_mut(job).excluded_hosts.insert(host, reason.into()).is_none();
         *self.failed_setup_counts.entry(host).or_default() += usize::from(is_new);
         is_new
     }

@@ -6,6 +6,7 @@ mod updates;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use titan_proto::failure::FailureReason;
 use titan_proto::id::{AttemptId, Epoch, JobId, TaskId};
 use titan_proto::service::ServiceEndpoint;
 use titan_proto::time::Timestamp;
@@ -53,7 +54,7 @@ struct ManagedService {
     /// Number of unfinished jobs that depend on the service, or `None` if it never had dependents.
     dependent_count: Option<usize>,
     /// Why a replica has failed permanently.
-    permanent_failure: Option<String>,
+    permanent_failure: Option<FailureReason>,
     /// Attempts that were asked to stop so that new attempts can replace them.
     attempts_being_replaced: BTreeSet<AttemptId>,
     update: RollingUpdate,
@@ -270,15 +271,15 @@ impl ServiceTable {
     }
 
     /// Records why a replica has failed permanently. Only the first reason is retained.
-    pub(crate) fn record_permanent_failure(&mut self, task: TaskId, reason: &str) {
+    pub(crate) fn record_permanent_failure(&mut self, task: TaskId, reason: &FailureReason) {
         if let Some(service) = self.services.get_mut(&task.job) {
-            service.permanent_failure.get_or_insert_with(|| reason.to_owned());
+            service.permanent_failure.get_or_insert_with(|| reason.clone());
         }
     }
 
     /// Returns why a service is permanently unavailable, or `None` if the job is not a service.
-    pub(crate) fn failure_reason(&self, job: JobId) -> Option<&str> {
-        Some(self.services.get(&job)?.permanent_failure.as_deref().unwrap_or("the service was cancelled"))
+    pub(crate) fn failure_reason(&self, job: JobId) -> Option<FailureReason> {
+        Some(self.services.get(&job)?.permanent_failure.clone().unwrap_or_else(|| "the service was cancelled".into()))
     }
 
     /// Returns the attempts of a service that are ready or being replaced.

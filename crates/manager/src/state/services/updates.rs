@@ -5,6 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use titan_proto::failure::FailureReason;
 use titan_proto::id::{AttemptId, JobId, TaskId};
 
 use super::{ServicePhase, ServiceTable};
@@ -26,7 +27,7 @@ impl ServiceTable {
         spec: &JobSpec,
         last_attempt: AttemptId,
         unreachable_replicas: BTreeSet<TaskId>,
-    ) -> BTreeMap<u32, String> {
+    ) -> BTreeMap<u32, FailureReason> {
         let service = self.service_mut(job);
         service.min_ready = spec.service.as_ref().map_or(0, |service_spec| service_spec.min_ready as usize);
         service.permanent_failure = None;
@@ -67,12 +68,12 @@ impl ServiceTable {
     }
 
     /// Suspends a replica, which also stops the update.
-    pub(crate) fn suspend(&mut self, task: TaskId, reason: &str) -> SavedState {
+    pub(crate) fn suspend(&mut self, task: TaskId, reason: &FailureReason) -> SavedState {
         self.record_replica_failure(task, reason);
         let update = &mut self.service_mut(task.job).update;
-        update.failures.entry(task.index).or_insert_with(|| reason.to_owned());
-        update.suspended.insert(task.index, reason.to_owned());
-        SavedState::ReplicaSuspended { task, reason: reason.to_owned() }
+        update.failures.entry(task.index).or_insert_with(|| reason.to_string());
+        update.suspended.insert(task.index, reason.clone());
+        SavedState::ReplicaSuspended { task, reason: reason.clone() }
     }
 
     pub(crate) fn unsuspend(&mut self, task: TaskId) {
@@ -86,9 +87,9 @@ impl ServiceTable {
     }
 
     /// Returns the suspended replicas, each with the reason for its failure.
-    pub(crate) fn suspended(&self) -> impl Iterator<Item = (TaskId, &str)> {
+    pub(crate) fn suspended(&self) -> impl Iterator<Item = (TaskId, &FailureReason)> {
         self.services.iter().flat_map(|(&job, service)| {
-            service.update.suspended.iter().map(move |(&index, reason)| (TaskId { job, index }, reason.as_str()))
+            service.update.suspended.iter().map(move |(&index, reason)| (TaskId { job, index }, reason))
         })
     }
 

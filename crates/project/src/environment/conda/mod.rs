@@ -50,7 +50,7 @@ pub(super) struct CondaInstaller<'a> {
 
 impl<'a> CondaInstaller<'a> {
     pub(super) fn new(lock: CondaLock, job: &Job, packages: &'a PackageCache<'a>) -> Self {
-        let values: Vec<String> = job.conda.iter().cloned().chain(request::python_spec(job)).collect();
+        let values: Vec<String> = job.environment.conda.iter().cloned().chain(request::python_spec(job)).collect();
         let label = format!("the conda environment '{}'", printable(&shorten(&values.join(" "))));
         Self { lock, label, failures: BTreeMap::new(), packages }
     }

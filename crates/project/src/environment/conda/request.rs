@@ -39,11 +39,11 @@ pub struct CondaRequest {
 impl CondaRequest {
     /// Returns `None` if the job has no conda environment, and no host can need one for the job's Python version.
     pub fn for_job(project_root: &Path, job: &Job) -> Result<Option<Self>, Error> {
-        if job.conda.is_empty() && job.python_version.is_none() {
+        if job.environment.conda.is_empty() && job.environment.python_version.is_none() {
             return Ok(None);
         }
         let mut request = Self { cuda_version: std::env::var(CUDA_VARIABLE).unwrap_or_default(), ..Self::default() };
-        for value in &job.conda {
+        for value in &job.environment.conda {
             if is_file(project_root, value) {
                 request.add_file(&resolve_file(project_root, value)).map_err(|error| {
                     error.map_message(|message| format!("cannot use the conda file '{}': {message}", printable(value)))
@@ -52,7 +52,7 @@ impl CondaRequest {
                 request.add_spec(value)?;
             }
         }
-        if !request.explicit_urls.is_empty() && job.conda.len() > 1 {
+        if !request.explicit_urls.is_empty() && job.environment.conda.len() > 1 {
             return Err(Error::usage(format!(
                 "an {EXPLICIT_MARKER} file cannot be combined with other conda packages"
             )));
@@ -110,7 +110,7 @@ impl CondaRequest {
 
 /// Returns the package of the interpreter that the job requires, if any.
 pub(super) fn python_spec(job: &Job) -> Option<String> {
-    job.python_version.map(|[major, minor]| format!("python={major}.{minor}"))
+    job.environment.python_version.map(|[major, minor]| format!("python={major}.{minor}"))
 }
 
 fn read_text(path: &Path) -> Result<String, Error> {
@@ -130,7 +130,7 @@ fn read_text(path: &Path) -> Result<String, Error> {
 
 /// Returns those of the job's `conda` values that are files.
 pub(in crate::environment) fn files<'j>(project_root: &Path, job: &'j Job) -> impl Iterator<Item = &'j str> {
-    job.conda.iter().map(String::as_str).filter(|value| is_file(project_root, value))
+    job.environment.conda.iter().map(String::as_str).filter(|value| is_file(project_root, value))
 }
 
 /// The extension does not decide, because `ruamel.yaml` is a package. A channel before `::` may contain a slash too.

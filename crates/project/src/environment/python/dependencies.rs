@@ -86,13 +86,13 @@ impl PythonDependencies {
     pub fn for_job(project_root: &Path, job: &Job) -> Result<Self, Error> {
         let project_root =
             fs::canonicalize(project_root).map_err(|error| Error::usage(error_with_path(project_root, &error)))?;
-        let mut dependencies = match &job.venv_file {
+        let mut dependencies = match job.environment.venv.requirements_file() {
             Some(name) => Self::read_requirements_file(&project_root, name)?,
             None => Self::read_project(&project_root)?,
         };
-        dependencies.has_conda = !job.conda.is_empty();
-        dependencies.may_override_requirements = job.is_embedded && job.venv_file.is_some();
-        if let Some(version) = job.python_version {
+        dependencies.has_conda = !job.environment.conda.is_empty();
+        dependencies.may_override_requirements = job.is_embedded && job.environment.venv.requirements_file().is_some();
+        if let Some(version) = job.environment.python_version {
             dependencies.require_version(version)?;
         }
         Ok(dependencies)

@@ -82,7 +82,7 @@ impl<'a> ProjectOutputs<'a> {
             return Ok(());
         }
         let mut error = EditedOutputsError { jobs: Vec::new(), paths: Vec::new() };
-        let may_replace_edits = |job: &Job| job.reuse == ReusePolicy::Forced || job.temporary_for.is_some();
+        let may_replace_edits = |job: &Job| job.reuse == ReusePolicy::Forced || job.derived.temporary_for.is_some();
         for job in batch.jobs.iter().filter(|job| !job.outputs.is_empty() && !may_replace_edits(job)) {
             let paths = replaced_paths(job, &edited_paths, &batch.root);
             if !paths.is_empty() {

@@ -105,7 +105,7 @@ impl<'a> BatchResults<'a> {
             files.extend(files_with_attributes(member).map(|(file, attributes)| (file.clone(), attributes)));
         }
         // The download of a detached batch gets the list of temporary outputs separately.
-        if files.is_empty() && self.history.job(task.task.job).is_some_and(|job| job.temporary_for.is_some()) {
+        if files.is_empty() && self.history.job(task.task.job).is_some_and(|job| job.derived.temporary_for.is_some()) {
             return Err(NotReusable::Unsuccessful);
         }
         let named_files = match task.named_files() {
@@ -308,7 +308,7 @@ fn rows_from_temporary_outputs(
 ) -> Option<(BlobId, Vec<ValueRow>)> {
     let JobValues::Deferred(array) = &history.job(job)?.values else { return None };
     let producers = array.definition.producers();
-    if !producers.iter().filter_map(|producer| history.job(*producer)).any(|job| job.temporary_for.is_some()) {
+    if !producers.iter().filter_map(|producer| history.job(*producer)).any(|job| job.derived.temporary_for.is_some()) {
         return None;
     }
     let tasks_of = |job: JobId| {

@@ -19,7 +19,9 @@ fn parse(text: &str) -> Template {
 
 fn job(inputs: &str, run: RunSpec) -> Job {
     let inputs = inputs.split('|').map(|path| InputSpec::Path(parse(path).into())).collect();
-    Job { run, inputs, project_dir: ProjectDir::from("/home/my project"), ..Job::default() }
+    let derived =
+        crate::batch::DerivedFacts { project_dir: ProjectDir::from("/home/my project"), ..Default::default() };
+    Job { run, inputs, derived, ..Job::default() }
 }
 
 /// Returns the arguments, with `@` for the mirror directory and `$/` for the task directory.

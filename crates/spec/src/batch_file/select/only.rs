@@ -54,7 +54,7 @@ impl Selector<'_> {
         let inputs: Vec<_> = jobs.iter().map(|job| self.inputs_as_paths(*job)).collect::<Result<_, _>>()?;
         for (&job, inputs) in jobs.iter().zip(inputs) {
             self.select_tasks(job)?;
-            self.file.entries[job.0 as usize].job.earlier_outputs = self.earlier_outputs(job);
+            self.file.entries[job.0 as usize].job.derived.earlier_outputs = self.earlier_outputs(job);
             self.rewire(job, inputs);
             self.check_temporary_inputs(job)?;
         }
@@ -72,7 +72,7 @@ impl Selector<'_> {
 
     /// Adds what the predecessors of `job` that do not run have left out, and written, when they last ran.
     fn earlier_outputs(&self, job: JobId) -> EarlierOutputs {
-        let mut created_patterns = self.entry(job).job.earlier_outputs.omitted_patterns.clone();
+        let mut created_patterns = self.entry(job).job.derived.earlier_outputs.omitted_patterns.clone();
         let mut outputs = EarlierOutputs::default();
         let ancestors = self.order.ancestors(job).keys();
         let has_optional_outputs = |job: &JobId| self.entry(*job).job.outputs.iter().any(|output| output.is_optional);
@@ -282,7 +282,7 @@ impl Selector<'_> {
         let consumer = &self.entry(id).job;
         for producer in self.order.ancestors(id).keys().filter(|producer| !self.is_whole(**producer)) {
             let job = &self.entry(*producer).job;
-            let Some(consumers) = &job.temporary_for else { continue };
+            let Some(consumers) = &job.derived.temporary_for else { continue };
             let may_read_all =
                 !consumer.has_files() && self.order.upstream_jobs(id).any(|(_, upstream)| upstream == *producer);
             let misses_files = match (self.last_runs)(job) {
@@ -314,8 +314,10 @@ fn reads_any(entry: &JobEntry, paths: &BTreeSet<Vec<u8>>) -> bool {
     let task_reads_any = |index| {
         let (values, number) = entry.task_values_and_number(index);
         let job = &entry.job;
-        let inputs =
-            job.inputs.iter().flat_map(|input| input.expand(&values, number, &job.project_dir).unwrap_or_default());
+        let inputs = job
+            .inputs
+            .iter()
+            .flat_map(|input| input.expand(&values, number, &job.derived.project_dir).unwrap_or_default());
         let names_any = || {
             let mut args = expand_command(&entry.job.run, entry.job.interpreter.as_ref(), &values, number);
             if job.is_persistent {
