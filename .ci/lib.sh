@@ -88,6 +88,6 @@ install_micromamba() {
 # Builds everything that tests run, so that nothing is compiled beside them.
 stage_build() {
     cargo test --workspace --locked --no-run
-    cargo test --workspace --locked --no-run --test cluster
+    cargo test --workspace --locked --no-run --test cli --test cluster
     cargo build --workspace --locked --bin titan --bin titan-agent --examples
 }

@@ -39,6 +39,7 @@ jobs:
           cargo run --release -- run mandelbrot
           file mandelbrot.png | grep 'PNG image'
           cargo test --workspace
+      - run: cargo test --workspace --test cli
       - run: cargo install --locked --path titan-cli
       - name: Run kernels and commands
         run: |
