@@ -260,7 +260,6 @@ impl Agent {
             ToAgent::Files { set, entries } => effects.push(AgentEffect::AddFileEntries { set, entries }),
             ToAgent::BlobChunkSent { stream, failure } => effects.push(AgentEffect::FinishChunk { stream, failure }),
             ToAgent::FileList { set, list } => effects.push(AgentEffect::SetFileList { set, list }),
-            ToAgent::EnableCompression => effects.push(AgentEffect::EnableCompression),
             ToAgent::Recall { attempt } => self.on_recall(attempt, effects),
             ToAgent::Cancel { attempt } => self.on_cancel(attempt, effects),
             ToAgent::Acknowledge { attempt } => {
@@ -279,8 +278,6 @@ impl Agent {
                 self.granted_lease = Duration::from_millis(lease_ms);
                 effects.push(AgentEffect::Send(ToManager::LeaseSet));
             }
-            ToAgent::CacheOutputs { job } => effects.push(AgentEffect::CacheOutputs { job }),
-            ToAgent::SetResources(resources) => effects.push(AgentEffect::SetResources(resources)),
             ToAgent::StopWorkers { job } => effects.push(AgentEffect::StopWorkers { job }),
             ToAgent::Exit => self.exit(AgentExitReason::Interrupted, effects),
         }
@@ -456,11 +453,6 @@ impl Agent {
     /// Returns the attempts whose outcomes the manager has not acknowledged.
     pub fn unacknowledged_ids(&self) -> impl Iterator<Item = AttemptId> {
         self.unacknowledged.keys().copied()
-    }
-
-    /// Returns the number of outcomes that the manager has not acknowledged.
-    pub fn unacknowledged_count(&self) -> usize {
-        self.unacknowledged.len()
     }
 }
 

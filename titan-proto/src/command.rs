@@ -116,6 +116,8 @@ pub struct CommandJob {
     pub service: Option<Box<ServiceConfig>>,
     /// Names of the services that the tasks depend on.
     pub required_services: Vec<String>,
+    /// Whether the agent adds the tasks' output files to its blob cache, because other tasks will read them.
+    pub caches_outputs: bool,
 }
 
 impl CommandJob {
@@ -125,20 +127,6 @@ impl CommandJob {
             self.resources.iter().find(|(name, _)| name == GPU_RESOURCE).map_or(0, |(_, count)| *count);
         self.gpu_thousandths.max(resource_count.saturating_mul(THOUSANDTHS_PER_GPU))
     }
-}
-
-/// The settings of one attempt that a [`CommandTask`] has no room for.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct AttemptOptions {
-    /// `None` if the attempt has the limits of its job.
-    pub limits: Option<AttemptLimits>,
-    /// The indexes of the [`CommandTask::outputs`] that the task may leave out.
-    pub optional_outputs: Vec<u32>,
-    /// Whether the user sees each line at once, so that the task should not buffer its output.
-    pub is_unbuffered: bool,
-    /// Set if a *persistent worker* runs the attempt, which is a process that handles many tasks. The task's command
-    /// starts the worker, and this is the line to write to its stdin, without the newline.
-    pub worker_line: Option<CommandArg>,
 }
 
 /// The resources of a host that an idle persistent worker can hold, apart from GPUs.
@@ -191,6 +179,15 @@ pub struct CommandTask {
     pub outputs: Vec<OutputPattern>,
     /// The task's checkpoint, if it has one.
     pub checkpoint: Option<CheckpointConfig>,
+    /// `None` if the attempt has the limits of its job.
+    pub limits: Option<AttemptLimits>,
+    /// The indexes of the [`Self::outputs`] that the task may leave out.
+    pub optional_outputs: Vec<u32>,
+    /// Whether the user sees each line at once, so that the task should not buffer its output.
+    pub is_unbuffered: bool,
+    /// Set if a *persistent worker* runs the attempt, which is a process that handles many tasks. The task's command
+    /// starts the worker, and this is the line to write to its stdin, without the newline.
+    pub worker_line: Option<CommandArg>,
 }
 
 /// Exit status and resource usage of a terminated process.

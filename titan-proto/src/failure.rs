@@ -45,19 +45,16 @@ pub struct FailureClass {
 }
 
 /// Why a task is FAILED or CANCELLED. It dereferences to its message, which clones share.
-#[derive(Debug, Clone, PartialEq, Eq, Hash, Deserialize)]
-#[serde(from = "(FailureKind, String)")]
+#[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct FailureReason {
+    kind: FailureKind,
     message: Arc<str>,
-    class: FailureClass,
 }
 
 impl FailureReason {
     /// Creates a reason of the given kind.
     pub fn new(kind: FailureKind, message: impl AsRef<str>) -> Self {
-        let mut hasher = DefaultHasher::new();
-        words_without_names(message.as_ref()).hash(&mut hasher);
-        Self { message: message.as_ref().into(), class: FailureClass { kind, pattern_hash: hasher.finish() } }
+        Self { kind, message: message.as_ref().into() }
     }
 
     /// Classifies a message that a release up to 0.6.0 has stored.
@@ -92,36 +89,20 @@ impl FailureReason {
 
     /// Returns the kind of the failure.
     pub fn kind(&self) -> FailureKind {
-        self.class.kind
+        self.kind
     }
 
     /// Returns the key by which similar failures are grouped.
     pub fn class(&self) -> FailureClass {
-        self.class
+        let mut hasher = DefaultHasher::new();
+        words_without_names(&self.message).hash(&mut hasher);
+        FailureClass { kind: self.kind, pattern_hash: hasher.finish() }
     }
 }
 
-impl From<String> for FailureReason {
-    fn from(message: String) -> Self {
+impl<Message: AsRef<str>> From<Message> for FailureReason {
+    fn from(message: Message) -> Self {
         Self::new(FailureKind::Other, message)
-    }
-}
-
-impl From<&str> for FailureReason {
-    fn from(message: &str) -> Self {
-        Self::new(FailureKind::Other, message)
-    }
-}
-
-impl From<(FailureKind, String)> for FailureReason {
-    fn from((kind, message): (FailureKind, String)) -> Self {
-        Self::new(kind, message)
-    }
-}
-
-impl Serialize for FailureReason {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        (self.kind(), &*self.message).serialize(serializer)
     }
 }
 

@@ -34,7 +34,7 @@ pub enum FrameKind {
     /// A chunk of a data stream, such as a task's output: the stream's ID (`u64`), followed by the data.
     Bulk = 2,
     /// A standalone acknowledgment, which has no sequence number. Its payload may be the time
-    /// at which the last bulk frame arrived, in microseconds on its receiver's clock (`u64`). Earlier versions ignore it.
+    /// at which the last bulk frame arrived, in microseconds on its receiver's clock (`u64`).
     Ack = 3,
 }
 

@@ -119,7 +119,6 @@ fn arbitrary_hello() -> Hello {
         target: draw::text(&fragments, 4),
         cores: draw::number() as u32,
         memory_bytes: draw::number(),
-        kernels: (0..draw::below(300)).map(|_| draw::text(&fragments, 4)).collect(),
         batch: BatchId::parse(draw::pick(&["k3f9", "x"])),
         session: draw::one_in(2).then(|| SessionId(draw::number())),
         epoch: Epoch(draw::number() as u32),

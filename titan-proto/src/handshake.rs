@@ -30,8 +30,6 @@ pub const MAX_CORES: u32 = 4_096;
 pub const MAX_MEMORY_BYTES: u64 = 1 << 50;
 /// Maximum length of a string in a Hello. Longer strings are truncated.
 const MAX_TEXT_CHARS: usize = 200;
-/// Maximum number of kernels in a Hello. Longer lists are truncated.
-const MAX_KERNELS: usize = 256;
 
 /// The role of a Hello's sender.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -57,8 +55,6 @@ pub struct Hello {
     pub cores: u32,
     /// Memory available to the sender.
     pub memory_bytes: u64,
-    /// Names of the kernels (built-in computations) that the sender supports.
-    pub kernels: Vec<String>,
     /// The batch, or `None` if the sender is an agent that has not joined one yet.
     pub batch: Option<BatchId>,
     /// The session, or `None` if the sender is an agent that has not joined one yet.
@@ -154,14 +150,12 @@ impl Hello {
     }
 
     fn encode_body(&self) -> String {
-        let kernels = self.kernels.iter().take(MAX_KERNELS).map(|name| sanitize(name).replace(',', ""));
         let required_lines = format!(
-            "build={}\ntarget={}\ncores={}\nmemory={}\nkernels={}\nepoch={}\nlast_seen={}\n",
+            "build={}\ntarget={}\ncores={}\nmemory={}\nepoch={}\nlast_seen={}\n",
             sanitize(&self.build),
             sanitize(&self.target),
             self.cores,
             self.memory_bytes,
-            kernels.collect::<Vec<_>>().join(","),
             self.epoch.0,
             self.last_received,
         );
@@ -180,7 +174,6 @@ impl Hello {
         let values: BTreeMap<&str, &str> = body.lines().filter_map(|line| line.split_once('=')).collect();
         let text = |key: &str| values.get(key).map(|value| sanitize(value)).unwrap_or_default();
         let number = |key: &str| values.get(key).and_then(|value| value.parse::<u64>().ok());
-        let kernels = values.get("kernels").copied().unwrap_or_default();
         Self {
             version,
             role,
@@ -188,7 +181,6 @@ impl Hello {
             target: text("target"),
             cores: number("cores").unwrap_or(1).clamp(1, u64::from(MAX_CORES)) as u32,
             memory_bytes: number("memory").unwrap_or(0).min(MAX_MEMORY_BYTES),
-            kernels: kernels.split(',').map(sanitize).filter(|name| !name.is_empty()).take(MAX_KERNELS).collect(),
             batch: values.get("batch").and_then(|id| BatchId::parse(id)),
             session: number("session").map(SessionId),
             epoch: Epoch(number("epoch").unwrap_or(0).min(u64::from(u32::MAX)) as u32),
@@ -274,7 +266,6 @@ mod tests {
             target: "x86_64-linux".into(),
             cores: 8,
             memory_bytes: 1 << 30,
-            kernels: vec!["mandelbrot".into(), "weather".into()],
             batch: BatchId::parse("k3f9"),
             session: Some(SessionId(5)),
             epoch: Epoch(1),
@@ -288,8 +279,8 @@ mod tests {
 
     #[test]
     fn hello_encoding_is_stable() {
-        let golden: &[u8] = b"TITAN\r\n\0\x01\0\0\0\x8c\0\0\0build=0.1.0\ntarget=x86_64-linux\ncores=8\n\
-            memory=1073741824\nkernels=mandelbrot,weather\nepoch=1\nlast_seen=42\nbatch=k3f9\nsession=5\n";
+        let golden: &[u8] = b"TITAN\r\n\0\x01\0\0\0\x71\0\0\0build=0.1.0\ntarget=x86_64-linux\ncores=8\n\
+            memory=1073741824\nepoch=1\nlast_seen=42\nbatch=k3f9\nsession=5\n";
         let bytes = hello().encode();
         assert_eq!(bytes[16..], golden[16..]);
         assert_eq!(bytes[12] as usize, bytes.len() - 16);

@@ -9,7 +9,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::command::{AttemptOptions, CommandJob, CommandTask, HostResources, ProcessExit};
+use crate::command::{CommandJob, CommandTask, HostResources, ProcessExit};
 use crate::failure::FailureReason;
 use crate::files::{BlobRequest, FileEntry, FileListBlob, FileSetId};
 use crate::id::{AttemptId, JobId, TaskId};
@@ -69,19 +69,11 @@ pub enum ToAgent {
     SetLease { lease_ms: u64 },
     /// Closes the session like a Goodbye, but the agent stores its unacknowledged results for the next manager.
     Exit,
-    /// Asks the agent to add the output files of a job's tasks to its blob cache, because other tasks will read them.
-    /// Sent after [`ToAgent::DefineJob`].
-    CacheOutputs { job: JobId },
-    /// Lets the agent compress its frames while the link is slow.
-    EnableCompression,
     /// Defines a file set by a blob that holds its encoded entries, in place of [`ToAgent::Files`]. A long list thus
     /// passes through the host's cache like a file.
     FileList { set: FileSetId, list: FileListBlob },
     /// Keeps queued attempts out of some slots. `None` and [`ToAgent::Configure`] remove the limit.
     LimitSlots(Option<SlotLimit>),
-    /// Sets the capacity from which the agent determines whether an attempt needs the resources of idle persistent
-    /// workers, which the manager counts as free. Sent after the [`ToAgent::DefineJob`] of a job that has such workers.
-    SetResources(HostResources),
     /// Stops the persistent workers of a job that has finished. Answered by [`ToManager::WorkersStopped`].
     StopWorkers { job: JobId },
 }
@@ -152,6 +144,11 @@ pub struct SessionConfig {
     pub declared_gpus: Option<u32>,
     /// Whether the agent should send [`ToManager::Gpus`].
     pub reports_gpus: bool,
+    /// Whether the agent compresses its frames while the link is slow.
+    pub compresses: bool,
+    /// The capacity from which the agent determines whether an attempt needs the resources of idle persistent workers,
+    /// which the manager counts as free.
+    pub resources: HostResources,
 }
 
 /// Availability of the GPUs that tasks may use on a host.
@@ -205,17 +202,12 @@ pub enum TaskPayload {
     },
     /// A command task.
     Command(Box<CommandTask>),
-    /// A command task with options of its own. It is never sent to an older agent.
-    CommandWithOptions(Box<CommandTask>, Box<AttemptOptions>),
 }
 
 impl TaskPayload {
     /// Returns the command, unless the task runs a kernel.
     pub fn command(&self) -> Option<&CommandTask> {
-        match self {
-            Self::Command(command) | Self::CommandWithOptions(command, _) => Some(command),
-            Self::Kernel | Self::KernelWithParams { .. } => None,
-        }
+        if let Self::Command(command) = self { Some(command) } else { None }
     }
 }
 

@@ -3,6 +3,7 @@
 
 use std::fmt;
 use std::net::IpAddr;
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
@@ -34,9 +35,10 @@ pub struct ServicePort {
     pub number: u16,
 }
 
-/// A health check for a service replica.
+/// A health check for a service replica. A job stores its command as a template, and an agent gets the arguments.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub enum ServiceProbe {
+#[serde(rename_all = "snake_case")]
+pub enum ServiceProbe<Command = Vec<CommandArg>> {
     /// Checks nothing, so it passes as soon as the replica has started.
     #[default]
     Started,
@@ -49,20 +51,25 @@ pub enum ServiceProbe {
         /// The request path.
         path: String,
         /// The expected HTTP status, or 0 to accept any from 200 to 399.
+        #[serde(rename = "status")]
         expected_status: u16,
     },
     /// Passes if this command succeeds. The command runs in the replica's directory and environment.
-    Command(Vec<CommandArg>),
+    #[serde(rename = "run")]
+    Command(Command),
 }
 
 /// A probe that runs periodically for as long as a replica is running.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct LivenessProbe {
+pub struct LivenessProbe<Command = Vec<CommandArg>> {
     /// The probe to run.
-    pub probe: ServiceProbe,
+    #[serde(rename = "check")]
+    pub probe: ServiceProbe<Command>,
     /// Interval between probes.
-    pub interval_ms: u64,
+    #[serde(rename = "every")]
+    pub interval: Duration,
     /// Number of consecutive failures after which the replica is stopped.
+    #[serde(rename = "tries")]
     pub failure_threshold: u32,
 }
 

@@ -5,7 +5,7 @@ use tokio::process;
 
 use super::bootstrap::{self, AgentSettings};
 use super::child::StopMode;
-use super::{AgentLink, BoxFuture, HostShell, LaunchContext, LaunchError, Launcher, child};
+use super::{AgentLink, HostShell, LaunchContext, LaunchError, LaunchFuture, Launcher, child};
 use titan_config::cluster::Host;
 
 /// Runs the host's `command` and bootstraps the agent in the resulting shell, in the same way as over ssh.
@@ -32,15 +32,11 @@ impl CommandLauncher {
 }
 
 impl Launcher for CommandLauncher {
-    fn launch<'a>(
-        &'a self,
-        context: &'a LaunchContext,
-        rendezvous: &'a str,
-    ) -> BoxFuture<'a, Result<AgentLink, LaunchError>> {
+    fn launch<'a>(&'a self, context: &'a LaunchContext, rendezvous: &'a str) -> LaunchFuture<'a, AgentLink> {
         Box::pin(bootstrap::start_agent(async { self.spawn_shell(context) }, &self.settings, context, rendezvous))
     }
 
-    fn shell<'a>(&'a self, context: &'a LaunchContext) -> BoxFuture<'a, Result<HostShell, LaunchError>> {
+    fn shell<'a>(&'a self, context: &'a LaunchContext) -> LaunchFuture<'a, HostShell> {
         Box::pin(async { self.spawn_shell(context) })
     }
 }

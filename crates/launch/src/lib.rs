@@ -203,17 +203,16 @@ pub struct LaunchStats {
 
 pub use titan_system::BoxFuture;
 
+/// The future of a [`Launcher`]'s method.
+pub type LaunchFuture<'a, T> = BoxFuture<'a, Result<T, LaunchError>>;
+
 /// Starts agents on a host.
 pub trait Launcher: Send + Sync {
     /// Starts an agent, or reconnects to one that is already running. `rendezvous` is the unique name by which a
     /// running agent is found.
     ///
     /// Dropping the future closes the partially established connection.
-    fn launch<'a>(
-        &'a self,
-        context: &'a LaunchContext,
-        rendezvous: &'a str,
-    ) -> BoxFuture<'a, Result<AgentLink, LaunchError>>;
+    fn launch<'a>(&'a self, context: &'a LaunchContext, rendezvous: &'a str) -> LaunchFuture<'a, AgentLink>;
 
     /// Returns the host's allocator, or `None` for a permanent host.
     fn allocator(&self) -> Option<&dyn Allocator> {
@@ -226,7 +225,7 @@ pub trait Launcher: Send + Sync {
     }
 
     /// Opens a shell on the host, for diagnostics.
-    fn shell<'a>(&'a self, _context: &'a LaunchContext) -> BoxFuture<'a, Result<HostShell, LaunchError>> {
+    fn shell<'a>(&'a self, _context: &'a LaunchContext) -> LaunchFuture<'a, HostShell> {
         Box::pin(async { Err(LaunchError::unreachable("cannot open a shell on this host")) })
     }
 }
@@ -287,11 +286,7 @@ impl Transport for DirectTransport {
 struct UnreachableLauncher;
 
 impl Launcher for UnreachableLauncher {
-    fn launch<'a>(
-        &'a self,
-        _context: &'a LaunchContext,
-        _rendezvous: &'a str,
-    ) -> BoxFuture<'a, Result<AgentLink, LaunchError>> {
+    fn launch<'a>(&'a self, _context: &'a LaunchContext, _rendezvous: &'a str) -> LaunchFuture<'a, AgentLink> {
         Box::pin(async { Err(LaunchError::unreachable("this batch has no host daemons")) })
     }
 }

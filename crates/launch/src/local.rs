@@ -6,7 +6,7 @@ use titan_platform::executable;
 use tokio::process::Command;
 
 use super::bootstrap::AgentSettings;
-use super::{AgentLink, BoxFuture, HostShell, LaunchContext, LaunchError, LaunchStats, Launcher, child};
+use super::{AgentLink, HostShell, LaunchContext, LaunchError, LaunchFuture, LaunchStats, Launcher, child};
 
 /// The first argument, which makes the executable run as an agent.
 pub const AGENT_SUBCOMMAND: &str = "agent";
@@ -51,11 +51,7 @@ impl LocalLauncher {
 }
 
 impl Launcher for LocalLauncher {
-    fn launch<'a>(
-        &'a self,
-        context: &'a LaunchContext,
-        rendezvous: &'a str,
-    ) -> BoxFuture<'a, Result<AgentLink, LaunchError>> {
+    fn launch<'a>(&'a self, context: &'a LaunchContext, rendezvous: &'a str) -> LaunchFuture<'a, AgentLink> {
         Box::pin(async { self.spawn_agent(context, rendezvous) })
     }
 
@@ -63,7 +59,7 @@ impl Launcher for LocalLauncher {
         true
     }
 
-    fn shell<'a>(&'a self, _context: &'a LaunchContext) -> BoxFuture<'a, Result<HostShell, LaunchError>> {
+    fn shell<'a>(&'a self, _context: &'a LaunchContext) -> LaunchFuture<'a, HostShell> {
         Box::pin(async { child::spawn_shell(child::detached_command("/bin/sh"), "/bin/sh", None) })
     }
 }

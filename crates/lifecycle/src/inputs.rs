@@ -13,7 +13,7 @@ use titan_project::files::{InputError, credentials, listing};
 use titan_project::snapshot;
 use titan_project::snapshot::{InputChanges, InputSnapshot};
 use titan_proto::files::parent_dirs;
-use titan_spec::batch::{Batch, BatchKind, Job};
+use titan_spec::batch::{Batch, Job};
 use titan_store::dir::BatchDir;
 use titan_store::view;
 
@@ -30,23 +30,14 @@ pub enum InputVersion {
     New,
 }
 
-/// Snapshots the inputs of a new batch. Discards the batch if a required snapshot fails.
+/// Snapshots the inputs of a new batch. Discards the batch if that fails.
 pub(crate) fn take_initial_snapshot(
     batch: &Batch,
     directory: &BatchDir,
     frontend: &dyn Frontend,
 ) -> Result<Option<InputSnapshot>, LifecycleError> {
-    // For backward compatibility, a missing shared input (`titan map --base`) fails the tasks rather than the whole
-    // batch.
-    let is_required = matches!(batch.kind, BatchKind::File(_))
-        || batch.jobs.iter().any(|job| job.sync.is_some() || job.has_environment());
-    match InputSnapshot::is_needed(batch).then(|| take_snapshot(batch, directory, frontend)) {
-        Some(Err(error)) if is_required => {
-            directory.discard();
-            Err(error)
-        }
-        result => Ok(result.and_then(Result::ok)),
-    }
+    let snapshot = InputSnapshot::is_needed(batch).then(|| take_snapshot(batch, directory, frontend));
+    snapshot.transpose().inspect_err(|_| directory.discard())
 }
 
 fn take_snapshot(

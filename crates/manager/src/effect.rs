@@ -353,8 +353,6 @@ pub enum ManagerReport {
     HostAvoided { job: JobId, host: HostId, failure_count: u64, reason: String },
     /// A task that may have side effects has started again, because an attempt that had started was lost.
     RunsAgain { task: TaskId },
-    /// A running attempt was stopped by its agent, which is exiting. Sent only by leaders of earlier releases.
-    AttemptLost { task: TaskId, host: HostId },
     /// An attempt was killed for its memory. Its task runs again with `memory_bytes`, without using up a retry.
     MemoryRaised { task: TaskId, host: HostId, reason: String, memory_bytes: u64 },
 }

@@ -1,18 +1,14 @@
 //! Messages from the manager that may suggest a command to the user.
 //!
 //! The manager may run on a host, where the user's `--batch-dir` is unknown, so only the user's process can build the
-//! command line. In progress snapshots, responses and journals, an explanation is text with `BATCH` in place of the
-//! batch, such as `a is drained; undo with: titan host undrain BATCH a`. [`Explanation::decode`] reads that form.
+//! command line.
 
 use std::fmt;
 
-use serde::{Deserialize, Deserializer, Serialize, Serializer};
-
-/// Stands for the batch in the stored form.
-const BATCH_PLACEHOLDER: &str = " BATCH";
+use serde::{Deserialize, Serialize};
 
 /// A message for the user.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Explanation {
     /// What is the case. Empty if there is only a suggestion.
     pub text: String,
@@ -20,7 +16,7 @@ pub struct Explanation {
 }
 
 /// A command on the batch that the user can run.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct Suggestion {
     /// The words that introduce the command, such as `undo with`.
     introduction: String,
@@ -46,57 +42,18 @@ impl Explanation {
         let separator = if self.text.is_empty() { "" } else { "; " };
         format!("{}{separator}{introduction}: {}{arguments}", self.text, command_line(subcommand))
     }
+}
 
-    /// Reads the stored form.
-    pub fn decode(stored: &str) -> Self {
-        let is_subcommand = |text: &str| text.bytes().all(|byte| byte.is_ascii_lowercase() || b" -".contains(&byte));
-        let decoded = stored.match_indices(BATCH_PLACEHOLDER).find_map(|(offset, _)| {
-            let (before, subcommand) = stored[..offset].rsplit_once(": titan ")?;
-            let (text, introduction) = before.rsplit_once("; ").unwrap_or(("", before));
-            let arguments = stored[offset + BATCH_PLACEHOLDER.len()..].to_owned();
-            let suggestion = Suggestion { introduction: introduction.into(), subcommand: subcommand.into(), arguments };
-            is_subcommand(subcommand).then(|| Self { text: text.to_owned(), suggestion: Some(Box::new(suggestion)) })
-        });
-        decoded.unwrap_or_else(|| stored.into())
+impl<Text: Into<String>> From<Text> for Explanation {
+    fn from(text: Text) -> Self {
+        Self { text: text.into(), suggestion: None }
     }
 }
 
-impl From<String> for Explanation {
-    fn from(text: String) -> Self {
-        Self { text, suggestion: None }
-    }
-}
-
-impl From<&str> for Explanation {
-    fn from(text: &str) -> Self {
-        text.to_owned().into()
-    }
-}
-
-/// Writes the stored form.
+/// Writes `BATCH` in place of the batch.
 impl fmt::Display for Explanation {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        formatter.write_str(&self.format(&|subcommand| format!("titan {subcommand}{BATCH_PLACEHOLDER}")))
-    }
-}
-
-impl Serialize for Explanation {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.serialize_str(&self.to_string())
-    }
-}
-
-impl<'de> Deserialize<'de> for Explanation {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        String::deserialize(deserializer).map(|stored| Self::decode(&stored))
-    }
-}
-
-/// Lets tests compare with the stored form.
-#[cfg(test)]
-impl PartialEq<&str> for Explanation {
-    fn eq(&self, stored: &&str) -> bool {
-        *self == Self::decode(stored)
+        formatter.write_str(&self.format(&|subcommand| format!("titan {subcommand} BATCH")))
     }
 }
 
@@ -104,19 +61,16 @@ impl PartialEq<&str> for Explanation {
 mod tests {
     use super::*;
 
-    #[test]
-    fn stored_form_round_trips() {
-        let drained = Explanation::from("a waits; BATCH is drained");
-        for (explanation, stored) in [
-            (drained.clone(), "a waits; BATCH is drained"),
-            (
-                drained.suggesting("undo with", "host undrain", &["BATCH".to_owned(), "'a; b'".to_owned()]),
-                "a waits; BATCH is drained; undo with: titan host undrain BATCH BATCH 'a; b'",
-            ),
-            (Explanation::default().suggesting("run", "resume --detach", &[]), "run: titan resume --detach BATCH"),
-        ] {
-            assert_eq!(explanation.to_string(), stored);
-            assert_eq!(Explanation::decode(stored), explanation);
+    impl PartialEq<&str> for Explanation {
+        fn eq(&self, expected: &&str) -> bool {
+            self.to_string().as_str() == *expected
         }
+    }
+
+    #[test]
+    fn suggestion_follows_the_text() {
+        let drained = Explanation::from("a is drained").suggesting("undo with", "host undrain", &["a".to_owned()]);
+        assert_eq!(drained, "a is drained; undo with: titan host undrain BATCH a");
+        assert_eq!(Explanation::default().suggesting("run", "resume", &[]), "run: titan resume BATCH");
     }
 }

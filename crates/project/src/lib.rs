@@ -19,8 +19,7 @@
 //!   The snapshot is uploaded if the batch is detached.
 //! - A task's result is a *change set*: the files that the task wrote, and a *removal* entry for each input that it
 //!   changed or deleted. A removal describes the input as the task received it, so conflicts with local edits can be
-//!   detected from the result alone. The managers of older Titan releases do not understand removals. They never
-//!   receive one, because they reject agents of other builds.
+//!   detected from the result alone.
 //! - A single `Committer` applies all change sets, and journals the file *versions* that each task wrote. A task's
 //!   *view* is the snapshot plus the newest versions written by its *predecessors*, the tasks that it depends on.
 //! - The *version store* in the batch directory holds versions that tasks may still need. A large file moves there only

@@ -195,10 +195,6 @@ impl BatchStore {
         Self { before_removal, ..self }
     }
 
-    pub fn dir(&self) -> &Path {
-        &self.dir
-    }
-
     /// Returns the directory for the records of batch files, which outlive the batches.
     pub fn records_dir(&self) -> PathBuf {
         if Self::locate(None).is_ok_and(|default| default.dir == self.dir) {

@@ -30,13 +30,13 @@ const MAX_LISTED_FAILED_TASKS: usize = 10;
 
 /// A snapshot of a batch's progress.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
 pub struct BatchProgress {
     /// Total number of tasks.
     pub total: u64,
     /// Whether more tasks may still be added, so that `total` is not final.
     pub is_growing: bool,
     /// The value that `total` will reach, if the batch is growing and its values have been counted.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub expected_total: Option<u64>,
     /// Number of tasks in the SCHEDULED state. The next four fields likewise count the tasks in the states that they
     /// name.
@@ -48,45 +48,33 @@ pub struct BatchProgress {
     /// Number of attempts that were retried.
     pub retries: u64,
     /// Number of completed tasks whose results come from an earlier batch.
-    #[serde(default)]
     pub reused: u64,
-    /// Empty if a leader of Titan 0.5.0 or earlier has reported the progress.
-    #[serde(default)]
     pub jobs: JobList,
-    /// What `jobs` wait for, one phrase per job. Such a leader lists these among `wait_reasons`.
-    #[serde(default)]
+    /// What `jobs` wait for, one phrase per job.
     pub dependency_wait_reasons: Vec<String>,
     /// Time since the batch was started or resumed.
     #[serde(rename = "seconds")]
     pub elapsed_seconds: f64,
     /// Lower and upper estimates of the remaining time, if available.
-    #[serde(rename = "left", default, skip_serializing_if = "Option::is_none")]
+    #[serde(rename = "left")]
     pub eta_seconds: Option<[f64; 2]>,
     pub workers: Vec<WorkerProgress>,
     /// The upload of inputs from the manager to the hosts, if a large one is in progress.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub upload: Option<TransferProgress>,
     /// The download of results from the hosts to the manager, if a large one is in progress.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub download: Option<TransferProgress>,
     /// The replicas of the batch's services.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub services: Vec<ServiceReplicaProgress>,
     /// The tails of the service logs, for clients that cannot read the log files directly.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub logs: Vec<ServiceLogTail>,
     /// Why tasks are waiting, one phrase per reason.
-    #[serde(rename = "waits")]
     pub wait_reasons: Vec<Explanation>,
     /// Why the batch currently cannot make progress, as a message for the user. Also listed in `wait_reasons`.
-    #[serde(rename = "blocked", default, skip_serializing_if = "Option::is_none")]
     pub blocked_reason: Option<Explanation>,
     /// The state of the Raft group, if the batch is detached.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub group: Option<RaftGroupProgress>,
     pub failures: Vec<FailureSummary>,
     /// The outcome of a finished batch whose results are still on its hosts.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(rename = "end")]
     pub end_marker: Option<EndMarker>,
 }
@@ -133,7 +121,6 @@ pub struct ServiceReplicaProgress {
     pub address: Option<String>,
     pub restarts: u32,
     /// The reason for the last failure. `None` while the replica is ready.
-    #[serde(default)]
     pub failure: Option<String>,
 }
 
@@ -187,7 +174,7 @@ pub struct TaskProgress {
     /// The id by which users know the task.
     #[serde(default)]
     pub id: String,
-    /// The task's name in the form of Titan 0.3.0.
+    /// See [`running_batch_label`].
     pub label: String,
     /// The attempt's ID, as text.
     pub attempt: String,
@@ -233,7 +220,7 @@ pub struct FailureSummary {
     /// The labels of the first few tasks in the group.
     #[serde(rename = "tasks")]
     pub task_labels: Vec<String>,
-    /// The same tasks. Empty if a leader of Titan 0.3.0 or earlier has reported the group.
+    /// The same tasks.
     #[serde(default)]
     pub task_ids: Vec<TaskId>,
 }

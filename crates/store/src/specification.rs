@@ -15,7 +15,6 @@ use std::time::SystemTime;
 use kernels::Kernel;
 use kernels::mandelbrot::zoom::{FORMAT_6, Zoom};
 use kernels::mandelbrot::{FORMAT_2, FORMAT_3, Mandelbrot};
-use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 use titan_config::Error;
 use titan_config::templates::Template;
@@ -68,7 +67,6 @@ struct SpecificationBody<B> {
 /// A specification written by an older Titan release, with its body still encoded.
 #[derive(Debug)]
 pub struct LegacySpecification<'s> {
-    pub body_version: u8,
     pub header: BatchHeader,
     pub body: &'s [u8],
     pub batch_dir: &'s Path,
@@ -127,7 +125,7 @@ impl BatchSpecification {
         };
         let (body_version, header, body) = parse_sections(&bytes).ok_or_else(corrupt_error)?;
         if body_version < BODY_VERSION {
-            let mut specification = convert(&LegacySpecification { body_version, header, body, batch_dir })?;
+            let mut specification = convert(&LegacySpecification { header, body, batch_dir })?;
             keep_rendering_behavior(&mut specification.batch, &[FORMAT_2, FORMAT_3]);
             return Ok(specification);
         }
@@ -152,11 +150,6 @@ impl BatchSpecification {
         let (_, header, body) = parse_sections(bytes)?;
         Self::decode(header, body)
     }
-}
-
-/// Returns the batch format, given the contents of a specification file.
-pub fn parse_format(bytes: &[u8]) -> Option<u8> {
-    Some(serde_json::from_slice::<SpecificationBody<IgnoredAny>>(parse_sections(bytes)?.2).ok()?.format.unwrap_or(2))
 }
 
 /// Makes a batch of an earlier release render as that release did, by setting `format_options` for its rendering

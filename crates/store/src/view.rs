@@ -84,11 +84,6 @@ impl BatchView {
         // The leader's transfers do not cross this machine's link, but those of a download in progress do.
         let download_progress = super::lock::batch_holder(&batch.path).and_then(|_| BatchProgress::read(&batch.path));
         (progress.upload, progress.download) = (None, download_progress.and_then(|progress| progress.download));
-        // Leaders up to Titan 0.3.0 report no ids, but commands accept labels too.
-        let running_tasks = progress.workers.iter_mut().flat_map(|worker| &mut worker.running);
-        for task in running_tasks.filter(|task| task.id.is_empty()) {
-            task.id.clone_from(&task.label);
-        }
         let state = progress.end_marker.as_ref().map_or(BatchLifecycle::Running, |end_marker| end_marker.state);
         let last_exit = progress.end_marker.as_ref().map(EndMarker::exit);
         Self { state, holder: None, manager_hosts: record.replica_names(), last_exit, progress, damage: None }

@@ -147,6 +147,14 @@ fn task_that_fails_despite_exit_code_0_is_logged_as_failed() {
 }
 
 #[test]
+fn exit_value_does_not_depend_on_the_words_of_a_message() {
+    let env = TestEnv::new();
+    // The message about the missing output quotes its name.
+    env.run_sh("$titan map --joblog log -o {} true ::: 'not found on earth'").assert_exit_code(1);
+    assert_eq!(read_job_log(&env), to_owned_pairs(&[("1", "-1")]));
+}
+
+#[test]
 fn last_entry_of_a_task_decides_whether_it_failed() {
     let env = TestEnv::new();
     env.write("log", "Seq\tHost\n1\t:\t1\t1\t0\t0\t0\t0\techo a\n1\t:\t2\t1\t0\t0\t1\t0\techo a\n");

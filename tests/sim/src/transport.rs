@@ -11,7 +11,7 @@ use titan_config::cluster::{Cluster, Host, Ports, SshOptions};
 use titan_control::daemon::{AgentLaunchSpec, Daemon, DaemonNetwork, ListenerInfo, current_name};
 use titan_control::membership::{Membership, NodeId};
 use titan_fs::temp_files::TempFileRegistry;
-use titan_launch::{AgentLink, LaunchContext, LaunchError, LaunchStats, Launcher, LinkGuard, StderrTail, Transport};
+use titan_launch::{AgentLink, LaunchContext, LaunchFuture, LaunchStats, Launcher, LinkGuard, StderrTail, Transport};
 use titan_platform::sync::lock;
 use titan_raft::BoxedStream;
 use titan_system::{BoxFuture, now_ms};
@@ -67,11 +67,7 @@ struct SimLauncher {
 }
 
 impl Launcher for SimLauncher {
-    fn launch<'a>(
-        &'a self,
-        _: &'a LaunchContext,
-        process_name: &'a str,
-    ) -> BoxFuture<'a, Result<AgentLink, LaunchError>> {
+    fn launch<'a>(&'a self, _: &'a LaunchContext, process_name: &'a str) -> LaunchFuture<'a, AgentLink> {
         Box::pin(async move {
             let Self { world, from, to } = self;
             world.network.round_trip(*from, *to).await;

@@ -18,7 +18,6 @@ use titan_manager::{JobDependency, RerunPolicy};
 use titan_proto::id::JobId;
 use titan_proto::message::TaskPayload;
 use titan_spec::batch::output::{LineTag, OutputOrder, TaskOutputMode};
-use titan_spec::batch::service::ProbeSpec;
 use titan_spec::batch::{
     AxisValues, Batch, BatchSettings, InputSpec, Job, JobValues, ListSource, ListSourceKind, OutputSettings,
     ProjectSync, Rerun, RunSpec, ServiceSettings, StdinSpec, TaskArray, ValueLists,
@@ -203,7 +202,7 @@ fn service_settings(plan: &JobPlan) -> ServiceSettings {
         ports: Vec::new(),
         // A service that stops slowly is ready only once all its replicas are. Other services need one ready replica.
         min_ready: plan.shutdown_delay.map_or(1, |_| plan.tasks.len() as u32),
-        readiness_probe: ProbeSpec::Started,
+        readiness_probe: Default::default(),
         ready_timeout: Duration::from_secs(60),
         liveness: None,
         stop_signal: libc::SIGTERM,

@@ -195,7 +195,7 @@ impl Agent {
 
 fn attempt_kind(payload: &TaskPayload, attempt_count: u32) -> AttemptKind {
     match payload {
-        TaskPayload::Command(_) | TaskPayload::CommandWithOptions(..) => AttemptKind::Command,
+        TaskPayload::Command(_) => AttemptKind::Command,
         TaskPayload::Kernel | TaskPayload::KernelWithParams { .. } if attempt_count > 1 => AttemptKind::KernelRetry,
         TaskPayload::Kernel | TaskPayload::KernelWithParams { .. } => AttemptKind::Kernel,
     }

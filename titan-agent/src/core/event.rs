@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use titan_proto::command::{HostResources, ProcessExit};
+use titan_proto::command::ProcessExit;
 use titan_proto::failure::FailureReason;
 use titan_proto::files::{FileEntry, FileListBlob, FileSetId};
 use titan_proto::id::{AttemptId, JobId, TaskId};
@@ -119,8 +119,6 @@ pub enum AgentEffect {
         /// The blob that holds its entries.
         list: FileListBlob,
     },
-    /// Compress outgoing frames while the link is slow.
-    EnableCompression,
     /// Complete the download of a file chunk.
     FinishChunk {
         /// The ID of the stream that carried the chunk.
@@ -163,10 +161,6 @@ pub enum AgentEffect {
     Stop { attempt: AttemptId },
     /// Stop a service replica gracefully. [`AgentEvent::AttemptFinished`] follows once its outputs have been sent.
     Retire { attempt: AttemptId },
-    /// Add the output files of a job's tasks to the blob cache.
-    CacheOutputs { job: JobId },
-    /// Set the resources that attempts and idle persistent workers share.
-    SetResources(HostResources),
     /// Stop the idle persistent workers of a job.
     StopWorkers { job: JobId },
     /// Publish the endpoints of a service's ready replicas to tasks.

@@ -25,6 +25,8 @@ fn session_config(slots: u32, heartbeat_ms: u64, lease_ms: u64) -> SessionConfig
         remaining_time_ms: None,
         declared_gpus: None,
         reports_gpus: false,
+        compresses: false,
+        resources: Default::default(),
     }
 }
 
@@ -330,9 +332,9 @@ fn unacknowledged_results_apply_backpressure() {
     harness.enqueue(1);
     harness.enqueue(2);
     assert_eq!(started_attempts(&harness.complete(1, MAX_UNACKNOWLEDGED_BYTES as usize)), []);
-    assert_eq!(harness.agent.unacknowledged_count(), 1);
+    assert_eq!(harness.agent.unacknowledged_ids().count(), 1);
     assert_eq!(started_attempts(&harness.receive(ToAgent::Acknowledge { attempt: attempt(1) })), [2]);
-    assert_eq!(harness.agent.unacknowledged_count(), 0);
+    assert_eq!(harness.agent.unacknowledged_ids().count(), 0);
 }
 
 #[test]

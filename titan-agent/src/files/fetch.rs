@@ -212,7 +212,7 @@ impl BlobFetcher {
     fn prepare_set(&mut self, set_id: FileSetId) -> Result<(), AttemptOutcome> {
         self.read_or_queue_list(set_id).map_err(|error| self.storage_failure(&error))?;
         match self.file_sets.get(&set_id).and_then(|set| set.validation_error.as_ref()) {
-            Some(error) => Err(AttemptOutcome::failed(error.as_str())),
+            Some(error) => Err(AttemptOutcome::failed(error)),
             None => self.queue_missing_blobs(set_id).map_err(|error| self.storage_failure(&error)),
         }
     }

@@ -4,10 +4,9 @@
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt;
 use std::path::Path;
-use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex};
 
-use titan_proto::command::{AgentPlaceholder, AttemptLimits, AttemptOptions, CommandJob, CommandTask};
+use titan_proto::command::{AgentPlaceholder, AttemptLimits, CommandJob, CommandTask};
 use titan_proto::id::{AttemptId, TaskId};
 use titan_proto::message::{AttemptOutcome, FailureCause};
 
@@ -31,8 +30,6 @@ pub(super) struct LoadedCommandJob {
     /// `None` until the setup script has run.
     pub(super) setup_result: Arc<Mutex<Option<SetupResult>>>,
     pub(super) program_cache: Arc<ProgramCache>,
-    /// Whether the tasks' output files are added to the blob cache.
-    pub(super) caches_outputs: Arc<AtomicBool>,
 }
 
 impl LoadedCommandJob {
@@ -53,7 +50,6 @@ pub(super) struct CommandAttempt {
     pub(super) slot: u32,
     pub(super) job: Arc<LoadedCommandJob>,
     pub(super) command: CommandTask,
-    pub(super) options: AttemptOptions,
     /// The value of [`AgentPlaceholder::TaskDirPrefix`].
     pub(super) task_dir_prefix: String,
     pub(super) inputs: StagedInputs,
@@ -80,7 +76,7 @@ impl CommandAttempt {
     }
 
     pub(super) fn is_persistent(&self) -> bool {
-        self.options.worker_line.is_some()
+        self.command.worker_line.is_some()
     }
 
     /// Calls `acquire` to get the resources that the job requests. Warns the user if processes outside Titan occupy the
@@ -113,7 +109,7 @@ impl CommandAttempt {
             replica.set_env_vars(&mut environment);
         }
         // Python buffers a pipe, and loses the buffer if it is killed.
-        if (self.options.is_unbuffered || self.is_persistent()) && environment.get("PYTHONUNBUFFERED").is_none() {
+        if (self.command.is_unbuffered || self.is_persistent()) && environment.get("PYTHONUNBUFFERED").is_none() {
             environment.set("PYTHONUNBUFFERED", "1");
         }
         if !self.is_persistent() {

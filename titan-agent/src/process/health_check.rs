@@ -147,9 +147,9 @@ impl HealthChecker {
         }
         remember_ports(self.task, &self.endpoint);
         self.reporter.report(AttemptEvent::ReplicaReady(self.endpoint.clone()), false);
-        let Some((probe, LivenessProbe { interval_ms, failure_threshold, .. })) = liveness_check else { return };
+        let Some((probe, LivenessProbe { interval, failure_threshold, .. })) = liveness_check else { return };
         let mut consecutive_failures = 0;
-        while self.sleep_unless_shut_down(Duration::from_millis(interval_ms)) {
+        while self.sleep_unless_shut_down(interval) {
             match probe.run() {
                 Ok(()) => consecutive_failures = 0,
                 Err(error) => {

@@ -58,9 +58,8 @@ mod worker;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
-use titan_proto::command::{AttemptOptions, CommandJob, CommandTask};
+use titan_proto::command::{CommandJob, CommandTask};
 use titan_proto::id::{AttemptId, JobId};
 use titan_proto::message::{AttemptOutcome, MAX_SLOTS};
 
@@ -124,20 +123,8 @@ impl CommandExecutor {
     pub(crate) fn register_job(&mut self, job_id: JobId, spec: CommandJob) {
         self.jobs.insert(
             job_id,
-            Arc::new(LoadedCommandJob {
-                spec,
-                setup_result: Arc::default(),
-                program_cache: Arc::default(),
-                caches_outputs: Arc::default(),
-            }),
+            Arc::new(LoadedCommandJob { spec, setup_result: Arc::default(), program_cache: Arc::default() }),
         );
-    }
-
-    /// Makes the tasks of a registered job add their output files to the blob cache.
-    pub(crate) fn cache_outputs_of(&self, job_id: JobId) {
-        if let Some(job) = self.jobs.get(&job_id) {
-            job.caches_outputs.store(true, Ordering::Relaxed);
-        }
     }
 
     /// Returns the attempts whose process has exited, and whose thread is still sending the result.
@@ -159,13 +146,12 @@ impl CommandExecutor {
         key: AttemptKey,
         attempt_number: u32,
         command: CommandTask,
-        options: AttemptOptions,
         inputs: StagedInputs,
         report_start: bool,
     ) -> Result<(), AttemptOutcome> {
         let AttemptKey { task, attempt: id } = key;
         let job = self.jobs.get(&task.job).ok_or_else(|| AttemptOutcome::failed(UNKNOWN_JOB))?;
-        let job = options.limits.map_or_else(|| Arc::clone(job), |limits| Arc::new(job.with_limits(limits)));
+        let job = command.limits.map_or_else(|| Arc::clone(job), |limits| Arc::new(job.with_limits(limits)));
         let pool = if job.spec.service.is_some() { &self.service_pool } else { &self.task_pool };
         let reporter = AttemptReporter { attempt: id, listener: Arc::clone(&self.listener), backlog: pool.backlog() };
         let output_reporter = reporter.clone();
@@ -183,7 +169,6 @@ impl CommandExecutor {
             slot: 0,
             job,
             command,
-            options,
             task_dir_prefix: String::new(),
             inputs,
             host: Arc::clone(&self.host),

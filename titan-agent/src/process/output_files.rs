@@ -7,7 +7,6 @@
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::sync::atomic::Ordering;
 
 use titan_blobs::archive;
 use titan_fs::{as_path, cache};
@@ -58,7 +57,7 @@ pub(super) fn send(
             .filter(|change| change.role == ChangeRole::Output && !outside::is_mirrored(&change.path));
         OutputPaths::partition(&workspace.path, output_changes.map(|change| change.path.clone()).collect())
     } else {
-        collect::find_outputs(&workspace.path, outputs, &attempt.options.optional_outputs, |path| {
+        collect::find_outputs(&workspace.path, outputs, &attempt.command.optional_outputs, |path| {
             workspace.is_worker_file(path)
         })
         .map_err(SendOutputsError::Failed)?
@@ -169,7 +168,7 @@ pub(super) fn send(
     pack_outputs().map_err(|error| {
         if was_stopped { SendOutputsError::Stopped } else { SendOutputsError::Failed(error.into()) }
     })?;
-    if attempt.job.caches_outputs.load(Ordering::Relaxed) {
+    if attempt.job.spec.caches_outputs {
         let cache_paths = sendable_caches.values().flat_map(BuildCacheChanges::written_paths);
         for relative_path in sent_paths.iter().chain(cache_paths).take_while(|_| !is_stop_requested()) {
             // If this fails, the manager uploads the file like any other input.

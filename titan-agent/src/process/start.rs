@@ -170,7 +170,7 @@ impl TaskPreparation {
     fn new(attempt: &mut CommandAttempt, working_dir: Option<&Path>) -> Result<Self, CommandStartError> {
         let host = &attempt.host;
         let disk_space = host.disk_space.prepare_start(&host.scratch.evictor, attempt.task, &mut attempt.inputs);
-        let worker_line = attempt.options.worker_line.as_ref();
+        let worker_line = attempt.command.worker_line.as_ref();
         let worker_line =
             worker_line.map(|line| line.expand(|placeholder| attempt.resolve_placeholder(placeholder))).transpose()?;
         let checkpoint_and_dir = attempt.command.checkpoint.as_ref().zip(working_dir);

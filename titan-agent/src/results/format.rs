@@ -103,3 +103,22 @@ impl OutputFileExtent {
         (self.offset + index * framed_bytes, index * record_bytes..self.size_bytes.min((index + 1) * record_bytes))
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use titan_proto::codec;
+    use titan_proto::failure::FailureKind;
+    use titan_proto::id::Epoch;
+
+    use super::*;
+
+    #[test]
+    fn failure_of_version_2_gets_its_kind() {
+        let (finished, failed, task_cause) = (1_u32, 1_u32, 0_u32);
+        let attempt = AttemptId { epoch: Epoch(1), number: 2 };
+        let stored = (finished, attempt, (failed, "timed out after 2s", task_cause, None::<()>), None::<()>);
+        let message: OldOutcomeMessage = codec::decode(&codec::encode(&stored).unwrap()).unwrap();
+        let outcome = AttemptOutcome::failed(FailureReason::new(FailureKind::TimedOut, "timed out after 2s"));
+        assert_eq!(ToManager::from(message), ToManager::Finished { attempt, outcome, process: None });
+    }
+}

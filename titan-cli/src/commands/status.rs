@@ -140,13 +140,8 @@ impl<'a> ListedFailure<'a> {
         Self { summary, tasks: summary.task_ids.iter().map(|task| history.task(*task)).collect() }
     }
 
-    /// Returns the ids of the tasks, or their labels if an older leader has reported only those.
     fn ids(&self) -> Vec<String> {
-        if self.tasks.is_empty() {
-            self.summary.task_labels.clone()
-        } else {
-            self.tasks.iter().map(|task| task.id().to_string()).collect()
-        }
+        self.tasks.iter().map(|task| task.id().to_string()).collect()
     }
 
     fn write_text(&self, text: &mut String) {
@@ -394,8 +389,8 @@ fn suggested_resume_command(batch: &StoredBatch, view: &BatchView) -> Option<Str
 fn format_json(batch: &StoredBatch, view: &BatchView, failures: &[ListedFailure<'_>]) -> String {
     let progress = &view.progress;
     let header = batch.header.clone().unwrap_or_default();
-    let mut wait_reasons = progress.wait_reasons.clone();
-    wait_reasons.extend(progress.dependency_wait_reasons.iter().map(|reason| reason.as_str().into()));
+    let mut wait_reasons: Vec<String> = progress.wait_reasons.iter().map(ToString::to_string).collect();
+    wait_reasons.extend_from_slice(&progress.dependency_wait_reasons);
     format_line(
         "status",
         json!({

@@ -8,7 +8,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use titan_proto::command::GPU_RESOURCE;
 
-use super::pod_settings::{parse_partial_pod, parse_pod};
+use super::pod_settings::parse_pod;
 use super::slurm::DEFAULT_IDLE_TIMEOUT;
 use super::{ConnectionMethod, Host};
 use crate::as_text;
@@ -64,13 +64,6 @@ impl Pod {
     /// Parses `[IMAGE,]KEY=VALUE,…`. The error describes the problem and how to fix it.
     pub fn parse(text: &str) -> Result<Self, String> {
         parse_pod(text).map_err(|error| error.to_string())
-    }
-
-    /// Like [`Pod::parse`], but does not require an image or a template. The result can be used to find existing pods,
-    /// but not to create one.
-    #[doc(hidden)]
-    pub fn parse_partial(text: &str) -> Result<Self, String> {
-        parse_partial_pod(text).map_err(|error| error.to_string())
     }
 
     /// Returns one host per pod, each with the settings of `base_host`. The pool is named after `base_host`.

@@ -15,8 +15,8 @@ use titan_config::cluster::{Cluster, Host, SshOptions};
 use titan_fs::temp_files::TempFileRegistry;
 use titan_launch::pacer::ConnectionPacer;
 use titan_launch::{
-    AgentLink, BoxFuture, LaunchContext, LaunchError, LaunchStats, Launcher, LinkGuard, StderrTail, TaskLocale,
-    Transport, allocation,
+    AgentLink, BoxFuture, LaunchContext, LaunchError, LaunchFuture, LaunchStats, Launcher, LinkGuard, StderrTail,
+    TaskLocale, Transport, allocation,
 };
 use titan_raft::{BoxedStream, Leadership};
 use titan_system::boxed;
@@ -94,11 +94,7 @@ struct AgentLauncher {
 }
 
 impl Launcher for AgentLauncher {
-    fn launch<'a>(
-        &'a self,
-        launch_context: &'a LaunchContext,
-        socket_name: &'a str,
-    ) -> BoxFuture<'a, Result<AgentLink, LaunchError>> {
+    fn launch<'a>(&'a self, launch_context: &'a LaunchContext, socket_name: &'a str) -> LaunchFuture<'a, AgentLink> {
         Box::pin(async move {
             let Host { name, env, workdir, .. } = &self.host;
             let locale_variable = launch_context

@@ -9,8 +9,9 @@ use titan_manager::journal::TimelineEvent;
 use titan_manager::{ManagerEffect, ManagerEvent, ManagerRecord, ManagerReport, TaskLifecycle, TaskOutcome, WorkerId};
 use titan_project::files::check::OutputCheck;
 use titan_project::reuse::{RerunReason, TaskSignature};
+use titan_proto::command::CommandJob;
 use titan_proto::id::{AttemptId, TaskId};
-use titan_proto::message::{TaskPayload, ToAgent};
+use titan_proto::message::{JobPayload, TaskPayload, ToAgent};
 use tokio::time::Instant;
 
 use super::messages::WorkerCommand;
@@ -211,18 +212,11 @@ impl BatchDriver<'_> {
                 let output_check = OutputCheck::new(&files);
                 self.queue_command(worker, WorkerCommand::Adopt { attempt, task, output_check });
             }
-            message @ ToAgent::DefineJob { job, .. } => {
-                self.queue_command(worker, WorkerCommand::Send(message));
-                if self.output_locations.is_consumed(job)
-                    && self.workers.get(&worker).is_some_and(WorkerHandle::can_cache_outputs)
-                {
-                    self.queue_command(worker, WorkerCommand::Send(ToAgent::CacheOutputs { job }));
-                }
-                if self.job_tasks[job.0 as usize].is_persistent()
-                    && let Some(handle) = self.workers.get_mut(&worker)
-                {
-                    handle.outbox.push(WorkerCommand::Send(ToAgent::SetResources(handle.resources.clone())));
-                }
+            ToAgent::DefineJob { job, payload: JobPayload::Command(command) } => {
+                let caches_outputs = self.output_locations.is_consumed(job)
+                    && self.workers.get(&worker).is_some_and(WorkerHandle::can_cache_outputs);
+                let payload = JobPayload::Command(CommandJob { caches_outputs, ..command });
+                self.queue_command(worker, WorkerCommand::Send(ToAgent::DefineJob { job, payload }));
             }
             ToAgent::SetSlots { slots } => {
                 if let Some(handle) = self.workers.get_mut(&worker) {
@@ -275,19 +269,11 @@ impl BatchDriver<'_> {
         }
         let job_tasks = superseded_job_tasks.as_ref().unwrap_or(&self.job_tasks[task.job.0 as usize]);
         match job_tasks.payload(task.index) {
-            TaskPayload::Command(command) => {
-                let request = StagingRequest {
-                    worker,
-                    is_local,
-                    is_unbuffered: self.staging.is_line_buffered,
-                    worker_line: job_tasks.worker_line(task.index),
-                    has_single_slot,
-                    attempt,
-                    task,
-                    attempt_count,
-                    command,
-                    limits: self.core.manager.attempt_limits(task, attempt),
-                };
+            TaskPayload::Command(mut command) => {
+                command.limits = self.core.manager.attempt_limits(task, attempt);
+                command.is_unbuffered = self.staging.is_line_buffered;
+                let request =
+                    StagingRequest { worker, is_local, has_single_slot, attempt, task, attempt_count, command };
                 if let Some(staged) = self.staging.stage(request, &**job_tasks) {
                     self.dispatch_staged(staged);
                 }

@@ -8,7 +8,6 @@ use titan_launch::LaunchErrorKind;
 use titan_manager::journal::{HostTraffic, TimelineEvent};
 use titan_manager::{ManagerEvent, WorkerId};
 use titan_platform::fd_limit;
-use titan_proto::command::HostResources;
 use titan_proto::id::AttemptId;
 use titan_proto::message::{MAX_REASON_CHARS, ToManager};
 use titan_proto::time::Timestamp;
@@ -101,10 +100,6 @@ impl BatchDriver<'_> {
                         outbox: Vec::new(),
                         is_local,
                         slots: capacity.slots,
-                        resources: HostResources {
-                            memory_bytes: capacity.memory_bytes,
-                            custom: capacity.resources.clone(),
-                        },
                         pending_stop_requests: 0,
                         is_disconnected: false,
                     },

@@ -9,7 +9,7 @@ use titan_launch::error::install_hint;
 use titan_launch::{AgentLink, LaunchError, LaunchErrorKind};
 use titan_manager::WorkerCapacity;
 use titan_proto::PROTOCOL_VERSION;
-use titan_proto::command::GPU_RESOURCE;
+use titan_proto::command::{GPU_RESOURCE, HostResources};
 use titan_proto::frame::FrameDecoder;
 use titan_proto::handshake::{GOODBYE, HandshakeError, HandshakeMessage, Hello, HostEnvironment, PeerRole};
 use titan_proto::hash::sha256_hex;
@@ -164,7 +164,7 @@ impl HostSupervisor {
     }
 
     /// Encodes the `Configure` message, which is the first message of a new session.
-    pub(super) fn encode_config(&self, capacity: &WorkerCapacity) -> Vec<u8> {
+    pub(super) fn encode_config(&self, capacity: &WorkerCapacity, compresses: bool) -> Vec<u8> {
         let to_millis = |duration: Duration| duration.as_millis() as u64;
         let config = SessionConfig {
             batch: self.context.batch_id.to_string(),
@@ -183,6 +183,8 @@ impl HostSupervisor {
                 .map(to_millis),
             declared_gpus: capacity.resources.get(GPU_RESOURCE).copied().or(capacity.gpus),
             reports_gpus: self.context.reports_gpus,
+            compresses,
+            resources: HostResources { memory_bytes: capacity.memory_bytes, custom: capacity.resources.clone() },
         };
         titan_proto::codec::encode(&ToAgent::Configure(config)).expect("the length of the host name was validated")
     }
@@ -199,7 +201,6 @@ impl HostSupervisor {
             target: titan_platform::machine::target(),
             cores: titan_platform::machine::cores(),
             memory_bytes: titan_platform::machine::memory_bytes(),
-            kernels: kernels::KERNELS.iter().map(|kernel| kernel.name().to_owned()).collect(),
             batch: Some(self.context.batch_id.clone()),
             session: Some(session),
             epoch: self.context.epoch,

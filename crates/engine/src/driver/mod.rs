@@ -62,7 +62,6 @@ use titan_launch::Launcher;
 use titan_manager::journal::recovered::RecordedWarnings;
 use titan_manager::{HostId, JobSpec, ManagerEvent, WorkerId};
 use titan_project::reuse::ReuseCache;
-use titan_proto::command::HostResources;
 use titan_proto::id::JobId;
 use titan_store::dir::BatchDir;
 use titan_store::naming::TaskNaming;
@@ -162,7 +161,6 @@ struct WorkerHandle {
     /// Whether the worker runs on this machine, and so reads input files in place.
     is_local: bool,
     slots: u32,
-    resources: HostResources,
     /// Number of requests to stop persistent workers that the agent has not answered.
     pending_stop_requests: u32,
     /// Whether the connection was lost and reconnecting has failed at least once.

@@ -17,10 +17,9 @@ use titan_launch::{AgentLink, AllocationTerms, Allocator, LaunchError, LaunchErr
 use titan_manager::journal::HostTraffic;
 use titan_manager::worker_session::WorkerSession;
 use titan_manager::{Allocation, WorkerCapacity, WorkerId};
-use titan_proto::codec;
 use titan_proto::handshake::Hello;
 use titan_proto::id::SessionId;
-use titan_proto::message::{HeldAttempt, MAX_HELD_ATTEMPTS, ToAgent};
+use titan_proto::message::{HeldAttempt, MAX_HELD_ATTEMPTS};
 use titan_proto::session::Session;
 use tokio::io::AsyncWriteExt;
 use tokio::sync::mpsc;
@@ -67,11 +66,11 @@ impl HostSupervisor {
         let slots = capacity.slots;
         let (commands, command_rx) = mpsc::unbounded_channel();
         let mut session = Session::new(context.clock.now(), context.heartbeat_interval);
-        session.send(self.encode_config(&capacity));
         let can_save_traffic = !self.launcher.is_local();
-        if can_save_traffic && !link.stats.is_compressed {
+        let compresses = can_save_traffic && !link.stats.is_compressed;
+        session.send(self.encode_config(&capacity, compresses));
+        if compresses {
             session.enable_compression();
-            session.send(codec::encode(&ToAgent::EnableCompression).expect("the message has no fields"));
         }
         // An agent that already has a session may be running attempts that an earlier manager started.
         let adopts_attempts = hello.session.is_some() || hello.has_stored_results;

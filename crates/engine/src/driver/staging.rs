@@ -22,7 +22,7 @@ use titan_project::files::provenance::ProvenanceCheck;
 use titan_project::files::{InputError, SharedVersionIndex, TaskFiles};
 use titan_project::reuse::TaskSignature;
 use titan_project::snapshot::InputSnapshot;
-use titan_proto::command::{AttemptLimits, AttemptOptions, CommandArg, CommandTask};
+use titan_proto::command::CommandTask;
 use titan_proto::files::FileSetId;
 use titan_proto::id::{AttemptId, JobId, TaskId};
 use titan_proto::message::{TaskPayload, ToAgent};
@@ -96,12 +96,6 @@ pub(crate) struct StagingRequest {
     pub task: TaskId,
     pub attempt_count: u32,
     pub command: Box<CommandTask>,
-    /// `None` if the attempt has the limits of its job.
-    pub limits: Option<AttemptLimits>,
-    /// See [`AttemptOptions::is_unbuffered`].
-    pub is_unbuffered: bool,
-    /// See [`AttemptOptions::worker_line`].
-    pub worker_line: Option<CommandArg>,
 }
 
 /// The result of staging an attempt.
@@ -125,18 +119,12 @@ pub(crate) struct PreparedStart {
 
 impl StagingRequest {
     fn into_start(self, files: &TaskFiles, file_sets: Vec<(FileSetId, Arc<InputListing>)>) -> Box<PreparedStart> {
-        let Self { attempt, task, attempt_count, mut command, limits, is_unbuffered, worker_line, .. } = self;
+        let Self { attempt, task, attempt_count, mut command, .. } = self;
         command.inputs = file_sets.iter().map(|(set_id, _)| *set_id).collect();
         command.outputs = files.outputs.iter().map(|output| output.pattern.clone()).collect();
         let optional_outputs = (0..).zip(&files.outputs).filter(|(_, output)| output.is_optional);
-        let optional_outputs = optional_outputs.map(|(index, _)| index).collect();
-        let options = AttemptOptions { limits, optional_outputs, is_unbuffered, worker_line };
-        let payload = if options == AttemptOptions::default() {
-            TaskPayload::Command(command)
-        } else {
-            TaskPayload::CommandWithOptions(command, Box::new(options))
-        };
-        let message = ToAgent::Start { attempt, task, attempt_count, payload };
+        command.optional_outputs = optional_outputs.map(|(index, _)| index).collect();
+        let message = ToAgent::Start { attempt, task, attempt_count, payload: TaskPayload::Command(command) };
         Box::new(PreparedStart { message, file_sets, output_check: OutputCheck::new(files) })
     }
 }

@@ -163,25 +163,19 @@ impl JobTasks for CommandTasks {
             env: self.env(&command, command.has_translated_paths()),
             workdir: self.workdir(values, number),
             stdin: self.stdin(values, number),
-            inputs: Vec::new(),
-            outputs: Vec::new(),
+            worker_line: unreleased_values.as_ref().and_then(|_| command.worker_line()),
             // An invalid path fails the task when its files are listed.
             checkpoint: self.job.checkpoint.as_ref().and_then(|checkpoint| {
                 let interval_ms = u64::try_from(checkpoint.interval.as_millis()).unwrap_or(u64::MAX);
                 Some(CheckpointConfig { path: checkpoint.expand_path(values, number).ok()?, interval_ms })
             }),
+            // Staging fills in the rest.
+            ..CommandTask::default()
         }))
     }
 
     fn is_persistent(&self) -> bool {
         self.job.is_persistent
-    }
-
-    fn worker_line(&self, index: u32) -> Option<CommandArg> {
-        if !self.job.is_persistent {
-            return None;
-        }
-        TaskCommand::new(&self.job, &self.substitution_values(index)?, self.number(index)).worker_line()
     }
 
     fn files(&self, index: u32) -> Result<TaskFiles, TaskError> {

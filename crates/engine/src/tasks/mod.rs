@@ -40,7 +40,6 @@ use titan_project::files::named::NamedPaths;
 use titan_project::files::{InputError, TaskFiles};
 use titan_project::reuse::TaskSignature;
 use titan_proto::codec;
-use titan_proto::command::CommandArg;
 use titan_proto::failure::{FailureKind, FailureReason};
 use titan_proto::files::BlobId;
 use titan_proto::message::TaskPayload;
@@ -101,11 +100,6 @@ pub trait JobTasks: Send + Sync {
     /// Returns true if persistent workers run the tasks.
     fn is_persistent(&self) -> bool {
         false
-    }
-
-    /// Returns the line on which a persistent worker receives the task.
-    fn worker_line(&self, _index: u32) -> Option<CommandArg> {
-        None
     }
 
     /// Returns the files of the task. An error fails the task.

@@ -175,6 +175,8 @@ fn prepare_command_job(batch: &Batch, job: &Job, scheduler: &Scheduler, batch_di
         captures_output: !job.discards_output,
         service: job.service.as_ref().map(|service| Box::new(service.to_agent_config(job, !batch.cluster.is_local()))),
         required_services: required_service_names(batch, job),
+        // The driver decides this for each host.
+        caches_outputs: false,
     };
     let default_retries = 0;
     let mut spec = JobSpec {

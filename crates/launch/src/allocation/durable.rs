@@ -16,7 +16,9 @@ use super::{
 };
 use crate::bootstrap::{AgentSettings, MarkedLineReader};
 use crate::control_dir::ExitHook;
-use crate::{AgentLink, BoxFuture, HostShell, LaunchContext, LaunchError, LaunchErrorKind, Launcher, bootstrap};
+use crate::{
+    AgentLink, BoxFuture, HostShell, LaunchContext, LaunchError, LaunchErrorKind, LaunchFuture, Launcher, bootstrap,
+};
 
 /// How long to wait for a cancelled job to exit. Schedulers kill its remaining processes after 30 seconds.
 const JOB_EXIT_TIMEOUT: Duration = Duration::from_secs(90);
@@ -294,7 +296,7 @@ impl<S: ExternalScheduler> DurableLauncher<S> {
 }
 
 impl<S: ExternalScheduler> Allocator for DurableLauncher<S> {
-    fn recover<'a>(&'a self, context: &'a LaunchContext) -> BoxFuture<'a, Result<RecoveredAllocation, LaunchError>> {
+    fn recover<'a>(&'a self, context: &'a LaunchContext) -> LaunchFuture<'a, RecoveredAllocation> {
         self.may_have_untracked_job.store(true, Ordering::Relaxed);
         Box::pin(async {
             Ok(match self.adopt_existing_job(context).await? {
@@ -379,15 +381,11 @@ impl<S: ExternalScheduler> Launcher for DurableLauncher<S> {
         Some(self)
     }
 
-    fn launch<'a>(
-        &'a self,
-        context: &'a LaunchContext,
-        rendezvous: &'a str,
-    ) -> BoxFuture<'a, Result<AgentLink, LaunchError>> {
+    fn launch<'a>(&'a self, context: &'a LaunchContext, rendezvous: &'a str) -> LaunchFuture<'a, AgentLink> {
         Box::pin(bootstrap::start_agent(self.open_shell(context), &self.settings, context, rendezvous))
     }
 
-    fn shell<'a>(&'a self, context: &'a LaunchContext) -> BoxFuture<'a, Result<HostShell, LaunchError>> {
+    fn shell<'a>(&'a self, context: &'a LaunchContext) -> LaunchFuture<'a, HostShell> {
         Box::pin(self.open_shell(context))
     }
 }

@@ -22,7 +22,7 @@ use titan_config::cluster::{ConnectionMethod, Host};
 use titan_platform::sync::lock;
 use tokio::time::{Instant, timeout};
 
-use super::{BoxFuture, LaunchContext, LaunchError, LaunchErrorKind, Launcher};
+use super::{BoxFuture, LaunchContext, LaunchError, LaunchErrorKind, LaunchFuture, Launcher};
 use durable::DurableLauncher;
 use kubernetes::KubernetesScheduler;
 use slurm::{SlurmScheduler, SrunLauncher};
@@ -37,7 +37,7 @@ pub type PendingCallback<'a> = &'a (dyn Fn(String) + Sync);
 /// Requests and releases the allocation of one host.
 pub trait Allocator: Send + Sync {
     /// Looks for an allocation that a previous manager requested for this host.
-    fn recover<'a>(&'a self, context: &'a LaunchContext) -> BoxFuture<'a, Result<RecoveredAllocation, LaunchError>>;
+    fn recover<'a>(&'a self, context: &'a LaunchContext) -> LaunchFuture<'a, RecoveredAllocation>;
 
     /// Waits until the host has an allocation, and requests one if necessary.
     fn reserve<'a>(

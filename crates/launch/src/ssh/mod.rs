@@ -36,8 +36,8 @@ use tokio::time::timeout;
 use crate::bootstrap::{self, AgentSettings};
 use crate::prompt::TerminalLock;
 use crate::{
-    AgentLink, BoxFuture, ControlDirectory, HostShell, LaunchContext, LaunchError, LaunchErrorKind, Launcher,
-    LinkGuard, StderrTail, child, ssh_errors,
+    AgentLink, BoxFuture, ControlDirectory, HostShell, LaunchContext, LaunchError, LaunchErrorKind, LaunchFuture,
+    Launcher, LinkGuard, StderrTail, child, ssh_errors,
 };
 use history::{LoginHistory, LoginRefusal};
 use master::SshMaster;
@@ -264,15 +264,11 @@ impl SshLauncher {
 }
 
 impl Launcher for SshLauncher {
-    fn launch<'a>(
-        &'a self,
-        context: &'a LaunchContext,
-        rendezvous: &'a str,
-    ) -> BoxFuture<'a, Result<AgentLink, LaunchError>> {
+    fn launch<'a>(&'a self, context: &'a LaunchContext, rendezvous: &'a str) -> LaunchFuture<'a, AgentLink> {
         Box::pin(bootstrap::start_agent(self.open_shell(context), &self.settings, context, rendezvous))
     }
 
-    fn shell<'a>(&'a self, context: &'a LaunchContext) -> BoxFuture<'a, Result<HostShell, LaunchError>> {
+    fn shell<'a>(&'a self, context: &'a LaunchContext) -> LaunchFuture<'a, HostShell> {
         Box::pin(self.open_shell(context))
     }
 }

@@ -38,8 +38,6 @@ pub struct WorkerView {
     pub slots: u32,
     /// Number of attempts that the worker has reported as started, excluding replicas.
     pub running_count: u32,
-    /// Number of other attempts that are assigned to the worker, excluding replicas.
-    pub queued_count: u32,
     /// Whether the worker's host is quarantined.
     pub is_quarantined: bool,
 }
@@ -436,13 +434,11 @@ impl Manager {
             let attempts =
                 self.workers.attempts_of(worker).filter(|assignment| !self.services.contains(assignment.task.job));
             let running_count = attempts.filter(|assignment| assignment.phase == AttemptPhase::Running).count() as u32;
-            let queued_count = worker.assigned_count().saturating_sub(running_count);
             WorkerView {
                 host: worker.host,
                 health: if worker.is_healthy() { WorkerHealth::Healthy } else { WorkerHealth::Unhealthy },
                 slots: worker.capacity.slots,
                 running_count,
-                queued_count,
                 is_quarantined: self.host_health.is_quarantined(worker.host),
             }
         })

@@ -33,7 +33,6 @@ pub struct StoredHostRequest {
     #[serde(default)]
     pub slurm: Option<String>,
     /// The value of `--kubernetes`.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub kubernetes: Option<String>,
 }
 

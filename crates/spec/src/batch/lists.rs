@@ -22,18 +22,15 @@ pub struct ValueLists {
     #[serde(rename = "shuffle")]
     pub legacy_shuffle_seed: Option<u64>,
     /// Set only for batches that were started by Titan 0.1.0, so that resuming them yields the same values.
-    #[serde(default)]
     #[serde(rename = "earlier")]
     pub legacy_options: Option<LegacyListOptions>,
     /// If set, the single source is split into chunks, and a task's values hold the position of its chunk.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(rename = "splitting")]
     pub split_rules: Option<SplitRules>,
     /// If set, values are *packed*: each task gets as many values as fit on its command line.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub packing: Option<PackingLimits>,
     /// The column names from the sources' headers. Values that are added later must have the same columns.
-    #[serde(default, skip_serializing_if = "Vec::is_empty", with = "as_text")]
+    #[serde(default, with = "as_text")]
     #[serde(rename = "names")]
     pub column_names: Vec<Vec<u8>>,
 }

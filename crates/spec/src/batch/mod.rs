@@ -77,6 +77,7 @@ pub const DEFAULT_KILL_AFTER: Duration = Duration::from_secs(5);
 
 /// The complete specification of a batch.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
 pub struct Batch {
     /// Display name of the batch.
     pub name: String,
@@ -90,7 +91,6 @@ pub struct Batch {
     pub root: PathBuf,
     /// The hosts and their settings.
     pub cluster: Cluster,
-    #[serde(default)]
     pub sleep_policy: SleepPolicy,
     /// A one-line description of where the hosts came from. `None` if the user specified no hosts.
     #[serde(rename = "place")]
@@ -131,6 +131,7 @@ pub enum BatchKind {
 
 /// Identifies the batch file that a batch was created from.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
 pub struct BatchFileInfo {
     /// The absolute path.
     #[serde(with = "as_text")]
@@ -143,25 +144,18 @@ pub struct BatchFileInfo {
     #[serde(rename = "text")]
     pub content_hash: BlobId,
     /// The `--set` and `--env` arguments, which a command needs in order to run the same tasks again.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub arguments: Vec<String>,
     /// The durations from the last run of the file.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub earlier_durations_us: JobDurations,
     /// The names of the file's jobs that `--only` or `--until` has left out.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub omitted_jobs: Vec<String>,
     /// The values of all variables, by name. Since batch format 7.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub variables: BTreeMap<String, String>,
     /// The variables that only `env` and `setup` use, whose values may be passwords. Since batch format 7.
-    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub private_variables: BTreeSet<String>,
     /// Hash of the variables of `--env`, if there are any. Since batch format 7.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub env_hash: Option<BlobId>,
     /// The outputs of earlier runs that the user had edited when the batch started. Since batch format 7.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub edited_outputs: Vec<EditedOutput>,
 }
 
@@ -218,7 +212,6 @@ pub struct BatchSettings {
     pub reuse_results: bool,
     /// Whether to solve conda environments again, instead of using the solutions of earlier batches. Since batch
     /// format 6.
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub updates_conda: bool,
 }
 

@@ -178,7 +178,7 @@ impl Verbosity {
     }
 }
 
-/// The serialized form of [`OutputSettings`], which must remain compatible with earlier releases.
+/// The serialized form of [`OutputSettings`], as every batch format since 2 has it.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
 struct StoredOutputSettings {
@@ -248,17 +248,7 @@ impl From<StoredOutputSettings> for OutputSettings {
 
 impl From<OutputSettings> for StoredOutputSettings {
     fn from(settings: OutputSettings) -> Self {
-        let OutputSettings {
-            mode,
-            json,
-            results_dir,
-            joblog_path,
-            report_path,
-            metrics_path,
-            on_finish,
-            progress,
-            verbosity,
-        } = settings;
+        let OutputSettings { mode, json, on_finish, progress, verbosity, .. } = settings;
         Self {
             keeps_order: mode.keeps_order(),
             tags: *mode.tag() != LineTag::None,
@@ -267,11 +257,11 @@ impl From<OutputSettings> for StoredOutputSettings {
             json_tasks: mode.is_json(),
             json,
             is_live: mode.is_live(),
-            results: results_dir,
+            results: settings.results_dir,
             stdout_directory: mode.stdout_dir().cloned(),
-            joblog: joblog_path,
-            report: report_path,
-            metrics: metrics_path,
+            joblog: settings.joblog_path,
+            report: settings.report_path,
+            metrics: settings.metrics_path,
             on_finish,
             progress,
             is_quiet: verbosity.is_quiet(),

@@ -6,7 +6,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use titan_manager::ServiceState;
 use titan_proto::id::JobId;
-use titan_proto::service::{self, ServicePort};
+use titan_proto::service::{LivenessProbe, ServiceConfig, ServicePort, ServiceProbe};
 
 use super::Batch;
 use super::job::{Job, RunSpec};
@@ -22,13 +22,13 @@ pub struct ServiceSettings {
     pub min_ready: u32,
     /// The probe that a replica must pass to be considered ready.
     #[serde(rename = "ready")]
-    pub readiness_probe: ProbeSpec,
+    pub readiness_probe: ServiceProbe<RunSpec>,
     /// Maximum time for a replica to pass the readiness probe.
     #[serde(rename = "ready_within")]
     pub ready_timeout: Duration,
     /// The probe that a replica must keep passing after it is ready.
     #[serde(rename = "alive")]
-    pub liveness: Option<LivenessSpec>,
+    pub liveness: Option<LivenessProbe<RunSpec>>,
     /// The signal that asks a replica to shut down.
     pub stop_signal: i32,
     /// Grace period between the stop signal and SIGKILL.
@@ -39,57 +39,18 @@ pub struct ServiceSettings {
     pub state: ServiceState,
 }
 
-/// A health check for a running replica.
-#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum ProbeSpec {
-    /// Checks nothing, so it passes as soon as the replica has started.
-    #[default]
-    Started,
-    /// Passes if the port with this name accepts connections.
-    Connect(String),
-    /// Passes if an HTTP request returns the expected status.
-    Http {
-        /// Name of the port to connect to.
-        port: String,
-        /// The request path.
-        path: String,
-        /// The expected HTTP status code, or 0 to accept any code from 200 to 399.
-        #[serde(rename = "status")]
-        expected_status: u16,
-    },
-    /// Passes if the command succeeds.
-    #[serde(rename = "run")]
-    Command(RunSpec),
-}
-
-/// A probe that runs periodically for as long as a replica is running.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct LivenessSpec {
-    #[serde(rename = "check")]
-    pub probe: ProbeSpec,
-    #[serde(rename = "every")]
-    pub interval: Duration,
-    /// Number of consecutive failures after which the replica is stopped.
-    #[serde(rename = "tries")]
-    pub failure_threshold: u32,
-}
-
 impl ServiceSettings {
     /// Converts the settings to the form that is sent to agents.
     ///
     /// `is_remotely_reachable` specifies whether other hosts must be able to connect to the service.
-    pub fn to_agent_config(&self, job: &Job, is_remotely_reachable: bool) -> service::ServiceConfig {
-        let liveness_probe =
-            self.liveness.as_ref().map(|LivenessSpec { probe, interval, failure_threshold }| service::LivenessProbe {
-                probe: probe.to_agent_probe(job),
-                interval_ms: interval.as_millis() as u64,
-                failure_threshold: *failure_threshold,
-            });
-        service::ServiceConfig {
+    pub fn to_agent_config(&self, job: &Job, is_remotely_reachable: bool) -> ServiceConfig {
+        let liveness_probe = self.liveness.as_ref().map(|&LivenessProbe { ref probe, interval, failure_threshold }| {
+            LivenessProbe { probe: expand_probe(probe, job), interval, failure_threshold }
+        });
+        ServiceConfig {
             ports: self.ports.clone(),
             is_remotely_reachable,
-            readiness_probe: self.readiness_probe.to_agent_probe(job),
+            readiness_probe: expand_probe(&self.readiness_probe, job),
             ready_timeout_ms: self.ready_timeout.as_millis() as u64,
             liveness_probe,
             stop_signal: self.stop_signal,
@@ -146,18 +107,12 @@ impl Batch {
     }
 }
 
-impl ProbeSpec {
-    fn to_agent_probe(&self, job: &Job) -> service::ServiceProbe {
-        match self {
-            Self::Started => service::ServiceProbe::Started,
-            Self::Connect(port) => service::ServiceProbe::Connect(port.clone()),
-            Self::Http { port, path, expected_status } => service::ServiceProbe::Http {
-                port: port.clone(),
-                path: path.clone(),
-                expected_status: *expected_status,
-            },
-            Self::Command(run) => service::ServiceProbe::Command(TaskCommand::new(job, &[], 1).args_of(run)),
-        }
+fn expand_probe(probe: &ServiceProbe<RunSpec>, job: &Job) -> ServiceProbe {
+    match probe.clone() {
+        ServiceProbe::Started => ServiceProbe::Started,
+        ServiceProbe::Connect(port) => ServiceProbe::Connect(port),
+        ServiceProbe::Http { port, path, expected_status } => ServiceProbe::Http { port, path, expected_status },
+        ServiceProbe::Command(run) => ServiceProbe::Command(TaskCommand::new(job, &[], 1).args_of(&run)),
     }
 }
 

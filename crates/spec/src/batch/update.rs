@@ -136,7 +136,7 @@ pub fn diff_services(running: &[Job], reloaded: &[Job]) -> Result<Vec<ServiceUpd
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::batch::service::{ProbeSpec, ServiceSettings};
+    use crate::batch::service::ServiceSettings;
     use std::time::Duration;
 
     /// Creates a service. The `setup` script serves only to distinguish versions of a service.
@@ -145,7 +145,7 @@ mod tests {
         let service = ServiceSettings {
             ports: Vec::new(),
             min_ready: 1,
-            readiness_probe: ProbeSpec::Started,
+            readiness_probe: Default::default(),
             ready_timeout: Duration::ZERO,
             liveness: None,
             stop_signal: SIGTERM,

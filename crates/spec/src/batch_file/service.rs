@@ -9,7 +9,7 @@ use titan_config::suggest::closest_match;
 use titan_config::templates::Template;
 use titan_config::text::shorten;
 use titan_config::toml_file::{ErrorCollector, SectionReader, SectionSchema, integer_value};
-use titan_proto::service::ServicePort;
+use titan_proto::service::{LivenessProbe, ServicePort, ServiceProbe};
 use toml::Spanned;
 use toml::de::DeValue;
 
@@ -18,7 +18,7 @@ use super::array::Columns;
 use super::job::{self, FileScope, JobReader};
 use super::settings::InheritableSettings;
 use super::template::TemplateScope;
-use crate::batch::service::{LivenessSpec, ProbeSpec, ServiceSettings};
+use crate::batch::service::ServiceSettings;
 use crate::batch::{AxisValues, Job, JobBuilder, JobValues, Limits, RunSpec, TaskArray, Workdir};
 
 const SERVICE_SCHEMA: SectionSchema = SectionSchema {
@@ -337,8 +337,9 @@ impl RawProbe {
 
 impl JobReader<'_, '_, '_> {
     /// Reads the `ready` key. Returns the readiness probe, and the time within which a replica must pass it.
-    fn read_readiness(&mut self, ports: &[ServicePort]) -> (ProbeSpec, Duration) {
-        let default_probe = || ports.first().map_or(ProbeSpec::Started, |port| ProbeSpec::Connect(port.name.clone()));
+    fn read_readiness(&mut self, ports: &[ServicePort]) -> (ServiceProbe<RunSpec>, Duration) {
+        let default_probe =
+            || ports.first().map_or(ServiceProbe::Started, |port| ServiceProbe::Connect(port.name.clone()));
         let Some(value) = self.section.value("ready") else { return (default_probe(), DEFAULT_READY_TIMEOUT) };
         let table = SectionReader::open_value(&READY_SCHEMA, value, self.section.errors());
         let Some(mut table) = table else { return (default_probe(), DEFAULT_READY_TIMEOUT) };
@@ -347,13 +348,13 @@ impl JobReader<'_, '_, '_> {
         (self.parse_probe(raw_probe, value, ports).unwrap_or_else(default_probe), timeout)
     }
 
-    fn read_liveness(&mut self, ports: &[ServicePort]) -> Option<LivenessSpec> {
+    fn read_liveness(&mut self, ports: &[ServicePort]) -> Option<LivenessProbe<RunSpec>> {
         let value = self.section.value("liveness")?;
         let mut table = SectionReader::open_value(&LIVENESS_SCHEMA, value, self.section.errors())?;
         let interval = table.timeout("interval").unwrap_or(DEFAULT_LIVENESS_INTERVAL);
         let failure_threshold = table.integer("failure_threshold", 1..=1_000).unwrap_or(DEFAULT_FAILURE_THRESHOLD);
         let raw_probe = RawProbe::read(&mut table);
-        let default_probe = || ports.first().map(|port| ProbeSpec::Connect(port.name.clone()));
+        let default_probe = || ports.first().map(|port| ServiceProbe::Connect(port.name.clone()));
         let probe = self.parse_probe(raw_probe, value, ports).or_else(default_probe);
         if probe.is_none() {
             self.report(
@@ -362,7 +363,7 @@ impl JobReader<'_, '_, '_> {
                 "add a 'command' or 'shell' key to the check, or add 'ports' to the service",
             );
         }
-        Some(LivenessSpec { probe: probe?, interval, failure_threshold })
+        Some(LivenessProbe { probe: probe?, interval, failure_threshold })
     }
 
     /// Reports that a probe uses `{replica}`. All replicas share one probe, so the placeholder has no value there.
@@ -381,7 +382,7 @@ impl JobReader<'_, '_, '_> {
         raw_probe: RawProbe,
         value: &Spanned<DeValue<'_>>,
         ports: &[ServicePort],
-    ) -> Option<ProbeSpec> {
+    ) -> Option<ServiceProbe<RunSpec>> {
         let RawProbe { port, http_path, expected_status, command, shell } = raw_probe;
         let span = value.span();
         let is_kind_present = [http_path.is_some() || port.is_some(), command.is_some(), shell.is_some()];
@@ -405,14 +406,14 @@ impl JobReader<'_, '_, '_> {
             if args.iter().any(uses_replica) {
                 self.report_replica_in_probe(span);
             }
-            return Some(ProbeSpec::Command(RunSpec::Command(args)));
+            return Some(ServiceProbe::Command(RunSpec::Command(args)));
         }
         if let Some(script) = shell {
             let script = self.parse_script(&script, span.clone())?;
             if uses_replica(script.template()) {
                 self.report_replica_in_probe(span);
             }
-            return Some(ProbeSpec::Command(RunSpec::Shell(script)));
+            return Some(ServiceProbe::Command(RunSpec::Shell(script)));
         }
         if http_path.is_none() && port.is_none() {
             return None;
@@ -428,6 +429,10 @@ impl JobReader<'_, '_, '_> {
             return None;
         };
         let port = port.to_owned();
-        Some(http_path.map_or(ProbeSpec::Connect(port.clone()), |path| ProbeSpec::Http { port, path, expected_status }))
+        Some(http_path.map_or(ServiceProbe::Connect(port.clone()), |path| ServiceProbe::Http {
+            port,
+            path,
+            expected_status,
+        }))
     }
 }

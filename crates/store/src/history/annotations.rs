@@ -5,8 +5,8 @@
 
 use std::collections::BTreeMap;
 
+use titan_manager::HostId;
 use titan_manager::journal::TimelineEvent;
-use titan_manager::{Explanation, HostId};
 
 /// The annotations of a batch's timeline. Times are Unix milliseconds.
 #[derive(Debug, Default)]
@@ -32,13 +32,17 @@ pub struct HostOutage {
     pub end_ms: u64,
 }
 
+/// Removes the `; undo with: titan host undrain BATCH a` with which a wait reason can end up to batch format 4.
+fn without_suggestion(reason: String) -> String {
+    let before_command = reason.rsplit_once(": titan ").filter(|(_, command)| command.contains(" BATCH"));
+    before_command.and_then(|(before, _)| Some(before.rsplit_once("; ")?.0.to_owned())).unwrap_or(reason)
+}
+
 impl TimelineAnnotations {
     pub(super) fn add(&mut self, event: TimelineEvent, at_ms: u64) {
         match event {
             TimelineEvent::WaitReasons(reasons) => {
-                // Journals of Titan 0.4.0 and earlier include the suggested commands.
-                self.wait_reasons
-                    .push((at_ms, reasons.iter().map(|reason| Explanation::decode(reason).text).collect()));
+                self.wait_reasons.push((at_ms, reasons.into_iter().map(without_suggestion).collect()));
             }
             TimelineEvent::HostUnreachable(host) => {
                 self.open_outages.insert(host, ("was disconnected", at_ms));

@@ -188,11 +188,11 @@ impl BatchHistory {
             ManagerRecord::Saved(_) => return,
             ManagerRecord::AttemptDropped { attempt } => self.attempts.abandon(attempt, at_ms),
             ManagerRecord::AttemptFailed { task, attempt, host, reason, is_task_fault } => {
-                let reason = self.tasks.intern_message(&reason);
+                let reason = task_table::intern(&mut self.tasks.attempt_messages, &reason);
                 self.attempts.fail(task, attempt, host, at_ms).set_failure(reason, is_task_fault);
             }
             ManagerRecord::MemoryRaised { task, attempt, host, reason, .. } => {
-                let reason = self.tasks.intern_message(&reason);
+                let reason = task_table::intern(&mut self.tasks.attempt_messages, &reason);
                 self.attempts.fail(task, attempt, host, at_ms).set_failure(reason, /* is_task_fault */ true);
             }
             ManagerRecord::ResultAccepted(result) => {

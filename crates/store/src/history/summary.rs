@@ -28,11 +28,6 @@ impl BatchHistory {
         counts
     }
 
-    /// Counts the tasks in each state.
-    pub fn counts(&self) -> TaskCounts {
-        self.total_counts(&self.job_counts())
-    }
-
     fn total_counts(&self, job_counts: &[TaskCounts]) -> TaskCounts {
         let mut counts: TaskCounts = job_counts.iter().copied().sum();
         // Titan 0.3.0 downloaded no tasks of a detached batch that was cancelled before it had results.

@@ -64,7 +64,7 @@ pub(super) struct TaskTable {
     value_ranges: PerTask<std::ops::Range<usize>>,
     /// Many tasks usually fail for the same reason, which is stored once.
     reasons: HashSet<Arc<FailureReason>>,
-    attempt_messages: HashSet<Arc<String>>,
+    pub(super) attempt_messages: HashSet<Arc<String>>,
 }
 
 impl TaskTable {
@@ -144,10 +144,6 @@ impl TaskTable {
         self.outcomes.get_mut(task).take_if(|outcome| outcome.state == TaskLifecycle::Cancelled);
     }
 
-    pub(super) fn intern_message(&mut self, message: &String) -> Arc<String> {
-        intern(&mut self.attempt_messages, message)
-    }
-
     pub(super) fn set_values(&mut self, task: TaskId, values: &[Vec<u8>]) {
         let first_position = self.value_ends.len();
         for value in values {
@@ -167,7 +163,7 @@ impl TaskTable {
 }
 
 /// Returns the copy of `value` that all equal values share.
-fn intern<T: Clone + Eq + Hash>(values: &mut HashSet<Arc<T>>, value: &T) -> Arc<T> {
+pub(super) fn intern<T: Clone + Eq + Hash>(values: &mut HashSet<Arc<T>>, value: &T) -> Arc<T> {
     if !values.contains(value) {
         values.insert(Arc::new(value.clone()));
     }

@@ -216,7 +216,7 @@ fn long_journal_is_applied_whole_and_in_order() {
     let history = HistoryReader::read_stopped(dir.path(), None).unwrap();
     let attempt_numbers = history.attempts.iter().map(|attempt| attempt.id.unwrap().number);
     assert!(attempt_numbers.eq(0..TASK_COUNT));
-    assert_eq!(history.counts().failed, u64::from(TASK_COUNT - 1));
+    assert_eq!(history.progress().failed, u64::from(TASK_COUNT - 1));
 }
 
 #[test]

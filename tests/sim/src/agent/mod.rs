@@ -255,7 +255,6 @@ impl SimAgent {
             target: titan_platform::machine::target(),
             cores: HOST_CORES,
             memory_bytes: HOST_MEMORY_BYTES,
-            kernels: Vec::new(),
             batch: None,
             session: self.manager_session.map(|current| current.id),
             epoch: self.manager_session.map_or(Epoch(0), |current| current.epoch),
@@ -394,7 +393,6 @@ impl SimAgent {
         // Leave routine messages out of the trace.
         match &message {
             ToAgent::Configure(_)
-            | ToAgent::EnableCompression
             | ToAgent::DefineJob { .. }
             | ToAgent::Start { .. }
             | ToAgent::Files { .. }
@@ -426,13 +424,14 @@ impl SimAgent {
         match effect {
             AgentEffect::Configure(configure) => {
                 self.session.set_heartbeat_interval(Duration::from_millis(configure.heartbeat_ms));
+                if configure.compresses {
+                    self.session.enable_compression();
+                }
                 self.slow_results = Some(SlowResults::default());
                 self.fetcher =
                     BlobFetcher::new(configure.host, vec![self.cache_dir.clone()], configure.max_cache_bytes);
             }
             AgentEffect::PrepareJob { .. }
-            | AgentEffect::CacheOutputs { .. }
-            | AgentEffect::SetResources(_)
             | AgentEffect::StopWorkers { .. }
             | AgentEffect::SetEndpoints { .. }
             | AgentEffect::SetSlots(_) => {}
@@ -476,7 +475,6 @@ impl SimAgent {
                 self.send_to_fetcher(FetchCommand::AddEntries { set, entries });
             }
             AgentEffect::SetFileList { set, list } => self.send_to_fetcher(FetchCommand::SetList { set, list }),
-            AgentEffect::EnableCompression => self.session.enable_compression(),
             AgentEffect::StageInputs { attempt, sets } => self.send_to_fetcher(FetchCommand::Stage { attempt, sets }),
             AgentEffect::FinishChunk { stream: stream_id, failure } => {
                 self.send_to_fetcher(FetchCommand::ChunkFinished { stream_id, failure });
@@ -506,7 +504,7 @@ impl SimAgent {
 
     fn start_command(&mut self, attempt: AttemptId, task: TaskId, payload: &TaskPayload) {
         let (version, value) = parse_command(payload);
-        let limits = if let TaskPayload::CommandWithOptions(_, options) = payload { options.limits } else { None };
+        let limits = payload.command().and_then(|command| command.limits);
         let start = CommandStart {
             agent: self.id,
             attempt,

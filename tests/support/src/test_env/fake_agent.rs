@@ -20,7 +20,6 @@ pub fn encode_hello(protocol_version: u16, build_id: &str) -> Vec<u8> {
         target: "x86_64-linux".to_owned(),
         cores: 2,
         memory_bytes: 4 << 30,
-        kernels: vec!["mandelbrot".to_owned()],
         batch: None,
         session: None,
         epoch: Epoch(0),

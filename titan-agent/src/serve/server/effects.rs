@@ -35,16 +35,6 @@ impl AgentServer {
                     }
                 }
             }
-            AgentEffect::CacheOutputs { job } => {
-                if let Some(executors) = &self.executors {
-                    executors.commands.cache_outputs_of(job);
-                }
-            }
-            AgentEffect::SetResources(resources) => {
-                if let Some(executors) = &self.executors {
-                    executors.commands.workers.set_resources(resources);
-                }
-            }
             AgentEffect::StopWorkers { job } => {
                 if let Some(executors) = &self.executors {
                     let sender = self.event_sender.clone();
@@ -104,7 +94,6 @@ impl AgentServer {
             }
             AgentEffect::StageInputs { attempt, sets } => self.send_to_fetcher(FetchCommand::Stage { attempt, sets }),
             AgentEffect::SetFileList { set, list } => self.send_to_fetcher(FetchCommand::SetList { set, list }),
-            AgentEffect::EnableCompression => self.session.enable_compression(),
             AgentEffect::FinishChunk { stream: stream_id, failure } => {
                 self.send_to_fetcher(FetchCommand::ChunkFinished { stream_id, failure });
             }
@@ -126,6 +115,10 @@ impl AgentServer {
         let SessionConfig { slots, heartbeat_ms, max_cache_bytes, reports_load, declared_gpus, reports_gpus, .. } =
             config;
         self.session.set_heartbeat_interval(Duration::from_millis(heartbeat_ms.max(1)));
+        if config.compresses {
+            self.session.enable_compression();
+        }
+        let resources = config.resources.clone();
         self.reports_load = reports_load;
         if reports_load {
             // The manager waits for the first report.
@@ -149,6 +142,7 @@ impl AgentServer {
             // A new manager has taken over. Keep the executors, which still run the previous manager's attempts.
             Some(executors) => {
                 executors.set_slots(slots);
+                executors.commands.workers.set_resources(resources);
                 executors.slow_results = SlowResults::default();
                 executors.host_context.manager_generation.fetch_add(1, Ordering::Relaxed);
                 if let Some(status) = self.gpu_status.clone() {
@@ -164,7 +158,8 @@ impl AgentServer {
                     host_context.gpus().spawn_monitor(notify).map_err(ServeError::ThreadSpawn)?;
                 }
                 let listener = Arc::new(self.event_sender.clone());
-                self.executors = Some(Executors::new(host_context, slots, Arc::clone(&self.output_budget), listener));
+                let executors = Executors::new(host_context, slots, Arc::clone(&self.output_budget), listener);
+                self.executors.insert(executors).commands.workers.set_resources(resources);
             }
         }
         self.check_capacity()

@@ -4,7 +4,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use titan_platform::fd_limit;
-use titan_proto::command::AttemptOptions;
 use titan_proto::id::{AttemptId, JobId};
 use titan_proto::message::{AttemptOutcome, JobPayload, TaskPayload};
 
@@ -114,10 +113,7 @@ impl Executors {
         let key = AttemptKey { task, attempt };
         match payload {
             TaskPayload::Command(command) => {
-                self.commands.start(key, attempt_count, *command, AttemptOptions::default(), inputs, reports_start)?;
-            }
-            TaskPayload::CommandWithOptions(command, options) => {
-                self.commands.start(key, attempt_count, *command, *options, inputs, reports_start)?;
+                self.commands.start(key, attempt_count, *command, inputs, reports_start)?
             }
             TaskPayload::Kernel => self.kernels.start(attempt, task.job, task.index, None),
             TaskPayload::KernelWithParams { params, index } => {

@@ -28,7 +28,6 @@ impl AgentServer {
             target: machine::target(),
             cores: machine::cores(),
             memory_bytes: machine::memory_bytes(),
-            kernels: kernels::KERNELS.iter().map(|kernel| kernel.name().to_owned()).collect(),
             batch: None,
             session: self.manager_session.map(|current| current.id),
             epoch: self.manager_session.map_or(Epoch(0), |current| current.epoch),

@@ -18,7 +18,9 @@ use super::super::{
 use super::parser::{self, NodeResources, SqueueEntry, SqueueState};
 use super::{SlurmScheduler, commands};
 use crate::bootstrap::{AgentSettings, MarkedLineReader};
-use crate::{AgentLink, BoxFuture, HostShell, LaunchContext, LaunchError, LaunchErrorKind, Launcher, bootstrap};
+use crate::{
+    AgentLink, BoxFuture, HostShell, LaunchContext, LaunchError, LaunchErrorKind, LaunchFuture, Launcher, bootstrap,
+};
 
 /// How long to wait for a cancelled step to exit.
 const STEP_EXIT_TIMEOUT: Duration = Duration::from_secs(90);
@@ -202,7 +204,7 @@ impl SrunLauncher {
 
 impl Allocator for SrunLauncher {
     /// Kills any job of a previous manager, because it is impossible to reconnect to an interactive job.
-    fn recover<'a>(&'a self, context: &'a LaunchContext) -> BoxFuture<'a, Result<RecoveredAllocation, LaunchError>> {
+    fn recover<'a>(&'a self, context: &'a LaunchContext) -> LaunchFuture<'a, RecoveredAllocation> {
         Box::pin(async {
             Ok(if self.kill(context).await { RecoveredAllocation::Absent } else { RecoveredAllocation::Stopping })
         })
@@ -254,15 +256,11 @@ impl Launcher for SrunLauncher {
         Some(if self.uses_sbatch.load(Ordering::Relaxed) { &self.sbatch_launcher } else { self })
     }
 
-    fn launch<'a>(
-        &'a self,
-        context: &'a LaunchContext,
-        rendezvous: &'a str,
-    ) -> BoxFuture<'a, Result<AgentLink, LaunchError>> {
+    fn launch<'a>(&'a self, context: &'a LaunchContext, rendezvous: &'a str) -> LaunchFuture<'a, AgentLink> {
         Box::pin(bootstrap::start_agent(self.open_shell(context), &self.settings, context, rendezvous))
     }
 
-    fn shell<'a>(&'a self, context: &'a LaunchContext) -> BoxFuture<'a, Result<HostShell, LaunchError>> {
+    fn shell<'a>(&'a self, context: &'a LaunchContext) -> LaunchFuture<'a, HostShell> {
         Box::pin(self.open_shell(context))
     }
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use titan_proto::id::{AttemptId, Epoch, JobId, TaskId};
+use titan_proto::id::{AttemptId, JobId, TaskId};
 
 use super::{RecoveredResult, RecoveredState, RecoveredTask, RecoveredTaskState};
 use crate::effect::TaskOutcome;
@@ -12,11 +12,6 @@ use crate::journal::outputs::CommittedFile;
 use crate::status::{TaskCounts, TaskLifecycle};
 
 impl RecoveredState {
-    /// Returns true if the journal records no manager, job or values.
-    pub fn is_empty(&self) -> bool {
-        self.epoch == Epoch::default() && self.jobs.is_empty() && self.values.is_empty()
-    }
-
     /// Returns the number of tasks in a job.
     pub fn task_count(&self, job: JobId) -> u32 {
         self.jobs.get(&job).map_or(0, |job| job.task_count)

@@ -290,7 +290,12 @@ impl ManagerHarness {
     }
 
     /// Reports that the attempt has failed because of its task, not its host.
-    fn fail(&mut self, worker: WorkerId, attempt: AttemptId, reason: &str) -> &mut Self {
+    fn fail(
+        &mut self,
+        worker: WorkerId,
+        attempt: AttemptId,
+        reason: impl Into<titan_proto::failure::FailureReason>,
+    ) -> &mut Self {
         self.finish(worker, attempt, AttemptOutcome::failed(reason))
     }
 

@@ -53,7 +53,7 @@ fn three_consecutive_faults_quarantine_host_temporarily() {
     assert!(harness.has_sent(&ToAgent::Recall { attempt: queued_attempt }));
     harness.confirm_recall(WORKER_1, queued_attempt);
     let attempts_per_worker: Vec<_> =
-        harness.manager.workers().map(|worker| worker.running_count + worker.queued_count).collect();
+        harness.manager.workers.values().map(crate::worker::Worker::assigned_count).collect();
     assert_eq!(attempts_per_worker, [0, 2]);
     harness.advance_with_heartbeats(&[WORKER_1, WORKER_2], secs(295));
     assert!(harness.is_host_1_quarantined());

@@ -65,6 +65,7 @@ fn default_retry_delay_applies_only_to_spawn_failures() {
         captures_output: true,
         service: None,
         required_services: Vec::new(),
+        caches_outputs: false,
         setup_shell: None,
         copies_inputs_for_setup: false,
         project: None,

@@ -2,10 +2,14 @@
 
 use std::sync::Arc;
 
+use titan_proto::failure::{FailureKind, FailureReason};
+
 use super::*;
 use crate::row_limits::{RowError, RowLimitSource, RowLimits, SharedRowLimits};
 
-const KILLED: &str = "killed: memory limit exceeded";
+fn killed() -> FailureReason {
+    FailureReason::new(FailureKind::MemoryLimitExceeded, "out of memory")
+}
 
 /// The memory sizes of each row, in GiB. A row without sizes is invalid.
 #[derive(Debug)]
@@ -78,31 +82,31 @@ fn killed_task_gets_each_size_without_blaming_task_or_host() {
     let mut harness = ManagerHarness::new();
     harness.submit(job_with_sizes(&[&[1, 2, 4]])).join(WORKER_1, SlotCount(4));
     let host_health = format!("{:?}", harness.manager.host_health);
-    assert_eq!(reserved_gib(harness.fail(WORKER_1, attempt(1), KILLED), WORKER_1), 2);
-    assert_eq!(reserved_gib(harness.fail(WORKER_1, attempt(2), KILLED), WORKER_1), 4);
+    assert_eq!(reserved_gib(harness.fail(WORKER_1, attempt(1), killed()), WORKER_1), 2);
+    assert_eq!(reserved_gib(harness.fail(WORKER_1, attempt(2), killed()), WORKER_1), 4);
     assert_eq!(format!("{:?}", harness.manager.host_health), host_health);
-    assert_eq!(failed_indexes(harness.fail(WORKER_1, attempt(3), KILLED)), [0]);
+    assert_eq!(failed_indexes(harness.fail(WORKER_1, attempt(3), killed())), [0]);
 }
 
 #[test]
 fn other_failures_keep_the_size() {
     let mut harness = ManagerHarness::new();
     harness.submit(JobSpec { retries: 1, ..job_with_sizes(&[&[1, 2, 4]]) }).join(WORKER_1, SlotCount(4));
-    harness.fail(WORKER_1, attempt(1), KILLED).fail(WORKER_1, attempt(2), "exit 1");
+    harness.fail(WORKER_1, attempt(1), killed()).fail(WORKER_1, attempt(2), "exit 1");
     assert_eq!(reserved_gib(&harness, WORKER_1), 2);
 }
 
 #[test]
 fn task_fails_if_no_host_has_its_next_size() {
     let mut harness = ManagerHarness::new();
-    harness.submit(job_with_sizes(&[&[1, 9]])).join(WORKER_1, SlotCount(4)).fail(WORKER_1, attempt(1), KILLED);
+    harness.submit(job_with_sizes(&[&[1, 9]])).join(WORKER_1, SlotCount(4)).fail(WORKER_1, attempt(1), killed());
     assert!(harness.delivered_outcomes()[0].reason.as_ref().unwrap().contains("9 GiB"));
 }
 
 #[test]
 fn size_survives_failover() {
     let mut harness = ManagerHarness::new();
-    harness.submit(job_with_sizes(&[&[1, 2]])).join(WORKER_1, SlotCount(2)).fail(WORKER_1, attempt(1), KILLED);
+    harness.submit(job_with_sizes(&[&[1, 2]])).join(WORKER_1, SlotCount(2)).fail(WORKER_1, attempt(1), killed());
     harness.fail_over().reconnect(WORKER_1, running_attempt(attempt(2), task(0)));
     assert_eq!(reserved_gib(&harness, WORKER_1), 2, "the adopted attempt");
     assert_eq!(reserved_gib(harness.fail_over().reconnect_idle(WORKER_1), WORKER_1), 2, "a new attempt");
@@ -113,9 +117,9 @@ fn overlapping_attempts_of_one_size_raise_it_once() {
     let mut harness = ManagerHarness::new();
     harness.submit(job_with_sizes(&[&[1, 2]])).join(WORKER_1, SlotCount(2)).start(WORKER_1, attempt(1));
     harness.join(WORKER_2, SlotCount(2)).advance_with_heartbeats(&[WORKER_2], UNHEALTHY_TIMEOUT + TICK_INTERVAL);
-    harness.fail(WORKER_1, attempt(1), KILLED).fail_over().reconnect(WORKER_2, running_attempt(attempt(2), task(0)));
+    harness.fail(WORKER_1, attempt(1), killed()).fail_over().reconnect(WORKER_2, running_attempt(attempt(2), task(0)));
     assert_eq!(reserved_gib(&harness, WORKER_2), 1);
-    assert_eq!(reserved_gib(harness.fail(WORKER_2, attempt(2), KILLED), WORKER_2), 2);
+    assert_eq!(reserved_gib(harness.fail(WORKER_2, attempt(2), killed()), WORKER_2), 2);
 }
 
 #[test]

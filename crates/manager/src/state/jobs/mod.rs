@@ -168,7 +168,7 @@ impl JobTable {
             spec.service.is_some() || spec.dependencies.iter().any(|dependency| self[dependency.job].involves_service);
         let raises = schedule.memory_raises.remove(&job).unwrap_or_default();
         let row_table = spec.row_limits.clone().map(|source| Box::new(RowTable::new(source, raises)));
-        let excluded_hosts = spec.excluded_hosts.iter().map(|(host, reason)| (*host, reason.as_str().into())).collect();
+        let excluded_hosts = spec.excluded_hosts.iter().map(|(host, reason)| (*host, reason.into())).collect();
         self.jobs.push(ManagedJob {
             spec: JobSpec { is_closed: false, task_count: 0, ..spec },
             tasks: TaskList::default(),
