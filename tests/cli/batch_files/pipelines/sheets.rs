@@ -84,7 +84,9 @@ fn two_named_inputs_with_one_destination_are_an_error() {
         ("--base may/./data --base june/./data", "'may/data' and 'june/data'"),
         ("-i data --stdin may/./data", "'data' and 'may/data'"),
     ] {
-        let output = env.run_titan(&format!("map {options} cat ::: data")).assert_exit_code(1);
+        // Shared inputs are listed before the batch starts.
+        let exit_code = if options.starts_with("--base") { 2 } else { 1 };
+        let output = env.run_titan(&format!("map {options} cat ::: data")).assert_exit_code(exit_code);
         output.assert_stderr_contains(&format!("inputs {names} would both be 'data'"));
     }
     env.write("b.toml", "[[job]]\nname = 'a'\nshell = 'true'\ninputs = [{ from = 'may/data', to = 'in' }, { from = 'june/data', to = 'in' }]");
