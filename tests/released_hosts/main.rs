@@ -224,6 +224,8 @@ fn resume_stops_the_old_agents_and_collects_their_results() {
     for version in &releases("0.5.0") {
         let env = TestEnv::new();
         write_shell_cluster(&env, &["alpha"], 2);
+        // Let the release upload its large, unoptimized executable first, so that the waits below cover only the tasks.
+        run_release(&env, version, "map --cluster c.toml true ::: 1");
         let script = format!("{}; touch {}-{{}}", blocking_task_script(&env, 0), env.path("done").display());
         let command = format!("{} map --cluster c.toml -k -s '{script}' ::: 1 2", release_executable(version));
         let titan = spawn_titan(&env, &command);
