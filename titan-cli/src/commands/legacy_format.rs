@@ -169,15 +169,8 @@ impl LegacyBatchRecord {
         );
         let value_lists = self.value_lists(args, map::collect_sources(args, command_line_sources)?, batch_dir)?;
         let default_placeholder = value_options.replace.as_deref().map_or(&b"{}"[..], OsStrExt::as_bytes);
-        let parser = TemplateParser {
-            default_placeholder,
-            column_names: &self.column_names,
-            value_count: None,
-            headers: &[],
-            custom_placeholders: &[],
-            allows_regex_counts: false,
-            plus: None,
-        };
+        let parser =
+            TemplateParser { default_placeholder, column_names: &self.column_names, ..TemplateParser::STANDARD };
         let env = self.env.iter().map(|(name, value)| map::checks::new_env_var(name, value)).collect();
         let job = job::build(args, &batch, &command, &parser, env, None)?;
         map::set_jobs(args, &mut batch, Job { values: JobValues::Lists(value_lists), ..job })?;

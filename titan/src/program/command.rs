@@ -22,18 +22,6 @@ use titan_spec::project_dir::ProjectDir;
 use super::runner::{BatchRunner, empty_batch};
 use super::{Batch, BatchError, Tasks, Value, program_name};
 
-/// Parses the placeholders in a command. The number of values per task is not known at this point.
-const TEMPLATE_PARSER: TemplateParser<'static> = TemplateParser {
-    default_placeholder: b"{}",
-    column_names: &[],
-    value_count: None,
-    headers: &[],
-    custom_placeholders: &[],
-    allows_regex_counts: false,
-    // The extra placeholders that `titan map --plus` enables are not available in the library.
-    plus: None,
-};
-
 /// A builder for a command that runs once per input value.
 ///
 /// Arguments may contain placeholders: `{}` is the value, `{.}` the value without its extension, `{/}` its basename,
@@ -355,7 +343,7 @@ impl Command {
 }
 
 fn parse_template(text: &OsStr) -> Template {
-    TEMPLATE_PARSER.parse(text.as_bytes()).expect("this parser's settings accept any template")
+    TemplateParser::STANDARD.parse(text.as_bytes()).expect("this parser's settings accept any template")
 }
 
 #[cfg(test)]

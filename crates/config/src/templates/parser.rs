@@ -51,6 +51,17 @@ pub struct PlaceholderError {
 }
 
 impl TemplateParser<'_> {
+    /// Knows only the standard placeholders, and not the number of values per task.
+    pub const STANDARD: Self = Self {
+        default_placeholder: b"{}",
+        column_names: &[],
+        value_count: None,
+        headers: &[],
+        custom_placeholders: &[],
+        allows_regex_counts: false,
+        plus: None,
+    };
+
     pub fn parse(&self, input: &[u8]) -> Result<Template, PlaceholderError> {
         self.parse_with_offsets(input).map(|(template, _)| template)
     }
