@@ -113,7 +113,7 @@ impl Executors {
         let key = AttemptKey { task, attempt };
         match payload {
             TaskPayload::Command(command) => {
-                self.commands.start(key, attempt_count, *command, inputs, reports_start)?
+                self.commands.start(key, attempt_count, *command, inputs, reports_start)?;
             }
             TaskPayload::Kernel => self.kernels.start(attempt, task.job, task.index, None),
             TaskPayload::KernelWithParams { params, index } => {

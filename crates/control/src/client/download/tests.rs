@@ -131,8 +131,7 @@ fn failed_attempt_output_is_retained_until_task_finishes() {
     let task = TaskId { job: JobId(0), index: 1 };
     let host = HostId(0);
     let reason = String::new();
-    let record =
-        ManagerRecord::AttemptFailed { task, attempt: attempt(1), host, reason: reason.into(), is_task_fault: true };
+    let record = ManagerRecord::AttemptFailed { task, attempt: attempt(1), host, reason, is_task_fault: true };
     let log = [
         chunk_record(1, 0, "one"),
         entries_record(&[JournalEntry::Manager { record, at_ms: 0 }]),
