@@ -425,7 +425,9 @@ fn batch_leftovers(batch_dir: &Path) -> Vec<String> {
     // A killed process leaves its pid in the lock file. A resume reads that process's last status.
     let was_killed = fs::metadata(batch_dir.join("lock")).is_ok_and(|lock| lock.len() > 0);
     let is_allowed = |name: &str| allowed_names.contains(&name) || (was_killed && name == "live.json");
-    names.filter(|name| !is_allowed(name)).map(|name| relative_path(&name)).collect()
+    // It may also have been replacing a file. The next replacement of that file removes the temporary one.
+    let is_replacement = |name: &str| was_killed && name.strip_suffix(".new").is_some_and(is_allowed);
+    names.filter(|name| !is_allowed(name) && !is_replacement(name)).map(|name| relative_path(&name)).collect()
 }
 
 /// Returns the name of a process if it is alive and its environment contains `env_entry` (`NAME=VALUE`).
