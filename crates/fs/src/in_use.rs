@@ -30,9 +30,9 @@ const START_PREFIX: &str = ".since-";
 pub struct CacheUsers {
     /// The number of processes.
     pub count: usize,
-    /// Whether any is of Titan 0.5.0 or earlier. Such an agent neither pins blobs nor counts for `longest_run_time`.
-    pub has_old_release: bool,
-    /// The time since the oldest process started.
+    /// Whether any is of Titan 0.5.0 or earlier, whose agents do not pin blobs.
+    pub has_user_without_pins: bool,
+    /// The time since the oldest process started. An unknown start counts as 1970.
     pub longest_run_time: Duration,
 }
 
@@ -43,10 +43,9 @@ impl CacheUsers {
         for path in markers(&cache::preferred_dir()).filter(|path| !is_expired(path)) {
             users.count += 1;
             let start = path.to_str().and_then(|path| path.rsplit_once(START_PREFIX)?.1.parse().ok());
-            match start.map(Duration::from_secs) {
-                Some(start) => users.longest_run_time = users.longest_run_time.max(unix_time().saturating_sub(start)),
-                None => users.has_old_release = true,
-            }
+            users.has_user_without_pins |= start.is_none();
+            let run_time = unix_time().saturating_sub(Duration::from_secs(start.unwrap_or(0)));
+            users.longest_run_time = users.longest_run_time.max(run_time);
         }
         users
     }

@@ -49,12 +49,6 @@ pub(super) fn remove(batch_dir: &Path) {
     let _ = fs::remove_dir_all(batch_dir.join(MAILBOX_DIR));
 }
 
-/// Returns `true` if the batch has a mailbox. It has none if no process is running the batch, or if that process is an
-/// older Titan release.
-pub fn exists(batch_dir: &Path) -> bool {
-    batch_dir.join(MAILBOX_DIR).is_dir()
-}
-
 /// Serves requests until `run` completes and the clients have read their responses.
 ///
 /// Waiting for the clients matters because a request may have stopped the batch, and the mailbox is removed right

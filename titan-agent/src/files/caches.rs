@@ -65,15 +65,13 @@ impl<'p> Cache<'p> {
             CacheKind::Workspaces(pool) => (pool.list_idle(), None),
             CacheKind::Projects => (project_cache::list(&self.dir), None),
             CacheKind::Blobs => {
-                let UnusedBlobs { entries, lock } = UnusedBlobs::list(&self.dir, users.has_old_release);
+                let UnusedBlobs { entries, lock } = UnusedBlobs::list(&self.dir, users.has_user_without_pins);
                 (entries, lock)
             }
             // Another agent may run on another machine, where this one cannot see which executable it uses.
             CacheKind::Agents if users.count <= 1 => (executable_cache::list_unused(&self.dir, min_idle_time), None),
-            CacheKind::Environments if !users.has_old_release => {
-                (environment_cache::list_unused(&self.dir, min_idle_time), None)
-            }
-            CacheKind::Agents | CacheKind::Environments => (Vec::new(), None),
+            CacheKind::Environments => (environment_cache::list_unused(&self.dir, min_idle_time), None),
+            CacheKind::Agents => (Vec::new(), None),
         };
         entries.sort_by_key(|entry| std::cmp::Reverse(entry.idle_time));
         UnusedEntries { entries, _lock: lock }

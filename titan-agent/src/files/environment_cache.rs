@@ -21,9 +21,6 @@ const MIN_IDLE_TIME: Duration = Duration::from_hours(1);
 /// Keeps any that a running agent may use.
 pub(crate) fn prune(dir: &Path) {
     let users = CacheUsers::read();
-    if users.has_old_release {
-        return;
-    }
     let mut entries = list_unused(dir, Duration::ZERO);
     entries.sort_by_key(|entry| Reverse(entry.idle_time));
     let mut total_bytes: u64 = entries.iter().map(|entry| entry.size_bytes).sum();

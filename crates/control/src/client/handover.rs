@@ -30,7 +30,7 @@ use titan_store::hints::{batch_command, check_hosts_command};
 use titan_store::progress::BatchProgress;
 use titan_store::request::BatchRequest;
 use titan_store::specification::{BatchSpecification, LegacyConverter};
-use titan_store::{BatchStore, lock, mailbox, view};
+use titan_store::{BatchStore, lock, view};
 use titan_system::now_ms;
 use tokio::time::{sleep, timeout};
 
@@ -294,10 +294,6 @@ impl BatchClient {
 
     async fn send_to_manager(&self, request: &BatchRequest) -> Result<(), Error> {
         let format_error = |message: &str| format!("cannot detach batch {}: {message}", self.batch.id);
-        if self.is_directory_in_use() && !mailbox::exists(&self.batch.path) {
-            let error = Error::usage(format_error("it is run by an older version of Titan"));
-            return Err(error.with_hint("interrupt that process, then detach the batch"));
-        }
         let response = self.request_handover_step(request).await;
         match response.map_err(|error| error.map_message(|message| format_error(&message)))? {
             Some(Ok(())) => Ok(()),
