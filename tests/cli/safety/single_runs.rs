@@ -234,6 +234,17 @@ fn reuse_does_not_skip_tasks_that_may_pass_data_through_a_service() {
 }
 
 #[test]
+fn reuse_names_the_service_that_keeps_every_task_out_of_the_record() {
+    let env = TestEnv::new();
+    let job = "[[job]]\nname = 'query'\nafter = ['db']\nshell = 'true'\n";
+    write_batch_file(&env, &format!("{IDLE_SERVICE}stateful = true\n{job}"));
+    for _ in 0..2 {
+        let output = env.run_titan("batch --reuse b.toml").assert_exit_code(0);
+        output.assert_stderr_contains("uses one that has state or inputs").assert_stderr_excludes("no record");
+    }
+}
+
+#[test]
 fn service_restarts_if_it_keeps_its_directory_or_has_no_state() {
     for (service_keys, expected) in [("workdir = '{here}'", "1\n"), ("workdir = '...'\nstateful = false", "0\n")] {
         let env = TestEnv::new();

@@ -110,6 +110,8 @@ impl PreparedBatch<'_> {
     /// Returns one line for each job that is certain to run, with the reason for its first task.
     pub fn explain(&self, plan: &Plan) -> Vec<String> {
         let is_new_file = self.reuse.is_record_empty();
+        // The record stays empty if all tasks depend on a service, and then the next run needs the real reason.
+        let mut depends_on_service = false;
         let mut lines = Vec::new();
         for ((id, job), prepared) in (0..).map(JobId).zip(&plan.jobs).zip(&self.jobs) {
             let mut reruns = (0..).zip(&job.predictions).filter_map(|(row, prediction)| match prediction {
@@ -121,6 +123,7 @@ impl PreparedBatch<'_> {
                 self.reuse.mark_explained(id);
             }
             if let Some((row, reason)) = first_rerun {
+                depends_on_service |= *reason == RerunReason::Service;
                 let task = TaskId { job: id, index: row * prepared.spec.group_size };
                 lines.push(if prepared.spec.awaits_rows && job.rows.is_none() {
                     format!("running {}: {reason}", prepared.spec.name)
@@ -129,7 +132,7 @@ impl PreparedBatch<'_> {
                 });
             }
         }
-        if is_new_file {
+        if is_new_file && !depends_on_service {
             return vec!["running all tasks: there is no record of an earlier run".to_owned()];
         }
         if lines.len() > MAX_EXPLAINED_JOBS {
