@@ -132,7 +132,7 @@ impl BatchRun<'_> {
         mut shutdown: ShutdownReceiver,
     ) -> Result<FinishedRun, LifecycleError> {
         self.set_up(/* is_detached */ false, presenter, &mut shutdown).await?;
-        let Self { handle, mode, prepared, log_mode, is_recovery, .. } = self;
+        let Self { handle, mode, prepared, retry_failed, log_mode, is_recovery } = self;
         let client = BatchClient::new(&handle.stored);
         let finalizer = RunFinalizer {
             handle,
@@ -146,7 +146,7 @@ impl BatchRun<'_> {
         };
         let had_retained_files = prepared.recovered().has_retained_files;
         let had_repeated_tasks = prepared.recovered().has_repeated_tasks;
-        let task_logs = TaskLogs::open(&prepared, log_mode).map_err(titan_config::Error::from)?;
+        let task_logs = TaskLogs::open(&prepared, log_mode, retry_failed).map_err(titan_config::Error::from)?;
         let reporter = task_logs.wrap(presenter.take_reporter()?);
         let mut run_report = match mode {
             RunMode::Download(detach_record) => {

@@ -43,6 +43,15 @@ fn resume_runs_only_new_values_and_appends_to_log() {
 }
 
 #[test]
+fn retry_that_fails_like_the_first_attempt_gets_its_own_line() {
+    let env = TestEnv::new();
+    // The task never starts, so its run time is the same each time.
+    env.run_titan("map --joblog log --input {} cat ::: missing").assert_exit_code(1);
+    env.run_titan("resume --retry-failed").assert_exit_code(1);
+    assert_eq!(read_job_log(&env), to_owned_pairs(&[("1", "-1"), ("1", "-1")]));
+}
+
+#[test]
 fn only_resume_failed_reruns_failed_tasks() {
     let env = TestEnv::new();
     // Task 2 fails until the file `mended` exists.

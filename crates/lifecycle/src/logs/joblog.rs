@@ -53,8 +53,7 @@ impl JobLog {
         open_log().map_err(|error: io::Error| error_with_path(path, &error))
     }
 
-    /// Opens another batch's log for appending. Its last line belongs to a different task, so it is not checked for a
-    /// duplicate.
+    /// Opens a log for appending, if the task of its last line will not be reported again.
     pub fn open_append(path: &Path) -> io::Result<Self> {
         let has_content = fs::metadata(path).is_ok_and(|metadata| metadata.len() > 0);
         let log = if has_content { Self::resume(path)? } else { Self::create(path)? };
@@ -93,10 +92,10 @@ fn exit_code_and_signal(outcome: &TaskOutcome) -> (i32, i32) {
         return (0, 0);
     }
     let process = outcome.process.unwrap_or_default();
-    // Follow the shell's codes for a missing command (127) and for one that cannot be executed (126). A timeout is -1,
-    // and so is any failure that the process's status does not show, such as a missing output.
+    // Follow the shell's codes for a missing command (127) and for one that cannot be executed (126). An exceeded limit
+    // is -1, and so is any failure that the process's status does not show, such as a missing output.
     let exit_code = match (outcome.reason.as_ref().map(FailureReason::kind), process.exit_code) {
-        (Some(FailureKind::TimedOut), _) => -1,
+        (Some(FailureKind::TimedOut | FailureKind::MemoryLimitExceeded), _) => -1,
         (_, Some(exit_code)) if exit_code != 0 => exit_code,
         _ if process.signal.is_some() => 0,
         (Some(FailureKind::CommandNotFound), _) => 127,

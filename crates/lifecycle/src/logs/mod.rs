@@ -41,7 +41,7 @@ pub(crate) struct TaskLogs {
 }
 
 impl TaskLogs {
-    pub(crate) fn open(prepared: &PreparedBatch<'_>, mode: LogMode) -> io::Result<Self> {
+    pub(crate) fn open(prepared: &PreparedBatch<'_>, mode: LogMode, retry_failed: bool) -> io::Result<Self> {
         let batch = prepared.batch();
         let results_dir = batch.output.results_dir.as_ref().map(|path| {
             let path = batch.working_dir.join(path);
@@ -55,12 +55,15 @@ impl TaskLogs {
                 |job| prepared.recovered().reported_indexes(JobId(job)).into_iter().map(move |index| job + index + 1);
             ResultsDir::resume(&path, task_count, &(0..job_count).flat_map(reported_numbers).collect())
         });
+        let recovered = prepared.recovered();
+        let has_unreported_tasks =
+            recovered.unreported_tasks().next().is_some() || !recovered.superseded_failures.is_empty();
         let joblog = batch.output.joblog_path.as_ref().map(|path| {
             let path = batch.working_dir.join(path);
             match mode {
                 LogMode::Replace => JobLog::create(&path),
-                LogMode::Append => JobLog::open_append(&path),
-                LogMode::Resume => JobLog::resume(&path),
+                LogMode::Resume if !retry_failed || has_unreported_tasks => JobLog::resume(&path),
+                LogMode::Append | LogMode::Resume => JobLog::open_append(&path),
             }
         });
         Ok(Self {

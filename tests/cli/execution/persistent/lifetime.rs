@@ -36,7 +36,8 @@ fn memory_limit_covers_what_earlier_tasks_left_in_the_worker() {
     let env = TestEnv::new();
     // Each task adds 1 MB, and is too short for the periodic check.
     let script = worker("x=$(yes | head -c 1000000)", r#"eval "y$v=\$x"; echo $TITAN_WORKER"#);
-    let output = map(&env, "-j1 --memory 40M", &script, "::: $(seq 200)").assert_exit_code(1);
+    let output = map(&env, "-j1 --memory 40M --joblog log", &script, "::: $(seq 200)").assert_exit_code(1);
+    assert!(env.read_text("log").lines().any(|line| line.split('\t').nth(6) == Some("-1")), "no Exitval is -1");
     output.assert_stderr_contains("memory limit exceeded");
     let stdout = output.stdout_text();
     assert!(stdout.starts_with("1\n1\n") && stdout.contains("\n2\n"), "{stdout}");
