@@ -24,6 +24,7 @@ use tokio::sync::watch;
 
 use crate::error::{LifecycleError, LifecycleStep};
 use crate::frontend::Frontend;
+use crate::retry;
 
 /// A handle to a stored batch. It does not hold the batch's lock.
 ///
@@ -131,7 +132,7 @@ impl BatchHandle {
     /// Describes the finished batch, and how to retry it.
     pub fn describe_outcome(&self, end_marker: &EndMarker) -> String {
         let batch = &self.stored;
-        let titan_manager::BatchCompletion { completed, failed, cancelled, .. } = end_marker.completion;
+        let titan_manager::BatchCompletion { completed, failed, .. } = end_marker.completion;
         let name = batch.header.as_ref().map_or("", |header| header.name.as_str());
         let total = pluralize(end_marker.final_total(&batch.path), "task");
         let mut description =
@@ -139,11 +140,14 @@ impl BatchHandle {
         let _ = write!(description, ", {completed} of {total} COMPLETED");
         if failed > 0 {
             let _ = write!(description, ", {failed} FAILED");
-            if end_marker.state != BatchLifecycle::Cancelled && !batch.is_embedded() {
-                let _ = write!(description, " (retry with: {})", batch.resume_command(" --retry-failed"));
-            }
-        } else if cancelled > 0 && end_marker.state == BatchLifecycle::Failed && !batch.is_embedded() {
-            let _ = write!(description, " (run the remaining tasks with: {})", batch.resume_command(" --retry-failed"));
+        }
+        let mut journal = self.local_history();
+        if end_marker.state == BatchLifecycle::Failed
+            && journal.catch_up().is_ok()
+            && let Some(command) = retry::suggest_command(batch, &journal.history)
+        {
+            let action = if failed > 0 { "retry" } else { "run the remaining tasks" };
+            let _ = write!(description, " ({action} with: {command})");
         }
         if batch.has_unprinted_results() {
             let _ = write!(

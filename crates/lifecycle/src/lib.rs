@@ -21,7 +21,8 @@
 //!   [`records`] remembers their results. [`overlap`] keeps two batches from doing the same work at once.
 //! - [`kernel`] validates a kernel run, [`output_paths`] the paths that options name, and [`scripts`] shell scripts.
 //!   [`streamed_values`] checks the values that arrive during a run.
-//! - [`environment`] compares the variables of a resume with those of the start. [`limits`] changes its task limits.
+//! - [`environment`] compares the variables of a resume with those of the start. [`limits`] changes its task limits,
+//!   and [`retry`] suggests new ones.
 //! - [`initial_allocations`] checks that Slurm accepts the first allocation requests of a detached batch.
 //! - [`agent`] has the entry points for the copies of the program that Titan starts.
 
@@ -58,6 +59,7 @@ pub mod records;
 mod recover;
 mod related_batches;
 mod resume;
+pub mod retry;
 mod run;
 pub mod scripts;
 mod start;

@@ -48,6 +48,9 @@ fn hint_doubles_timeout_of_failed_row() {
     env.run_sh("$titan map --timeout {1} -s 'test -e {2} || sleep 600' ::: 1h 600ms :::+ . file")
         .assert_exit_code(1)
         .assert_stderr_contains("resume --retry-failed --timeout 2s ");
+    env.run_titan("resume").assert_stderr_contains("resume --retry-failed --timeout 2s ");
+    let status = env.run_titan("status --json").single_json_object();
+    assert!(status["resume_command"].as_str().unwrap().contains("resume --retry-failed --timeout 2s "), "{status}");
     env.write("file", "");
     env.run_titan("resume --retry-failed --timeout 1h").assert_exit_code(0);
 }

@@ -148,6 +148,7 @@ fn duplicate_output_path_fails_second_task_but_keeps_stdout() {
     let output = env.run_sh("$titan map -k -j1 -o same -s 'echo {}; echo {} > same' ::: a b").assert_exit_code(1);
     output.assert_stderr_contains("output same was already written by task 1");
     assert_eq!((output.stdout_text(), env.read_text("same")), ("a\nb\n".to_owned(), "a\n".to_owned()));
+    assert!(env.run_titan("status --json").single_json_object()["resume_command"].is_null(), "a retry cannot succeed");
 }
 
 #[test]

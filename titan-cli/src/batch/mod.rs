@@ -8,7 +8,6 @@ pub(crate) mod command_line;
 mod final_report;
 mod missing_file_hint;
 mod next_steps;
-mod retry_limits;
 
 use std::io;
 

@@ -6,6 +6,7 @@ use titan_engine::outcome::BatchOutcome;
 use titan_engine::tasks::TaskError;
 use titan_engine::tasks::command::task_files;
 use titan_engine::tasks::spec::workdir;
+use titan_lifecycle::retry::{RetryLimits, row_limits};
 use titan_lifecycle::scripts;
 use titan_proto::command::TaskWorkdir;
 use titan_proto::failure::{FailureKind, FailureReason};
@@ -16,7 +17,6 @@ use titan_spec::paths::PathError;
 use titan_store::history::BatchHistory;
 
 use super::final_report::FinalReport;
-use super::retry_limits::{RetryLimits, row_limits};
 use super::{TerminalPresenter, missing_file_hint};
 
 /// What the user can do about a failure.
@@ -60,7 +60,7 @@ impl FinalReport<'_> {
         }
         let limits =
             history.map(|history| RetryLimits::new(history, self.run_report.max_host_memory_bytes)).unwrap_or_default();
-        let retry_command = self.presenter.format_command(&format!("resume --retry-failed{}", limits.format_options()));
+        let retry_command = limits.format_command(&self.presenter.stored_batch);
         if limits.needs_larger_host {
             text += &format!("\n  no host has enough memory; add --hosts with a larger one to: {retry_command}");
         } else if steps.contains(&NextStep::Retry) {

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use titan_config::text::{display_width, pluralize, printable};
 use titan_config::units::human_duration;
 use titan_control::client::BatchClient;
-use titan_lifecycle::BatchHandle;
+use titan_lifecycle::{BatchHandle, retry};
 use titan_manager::TaskLifecycle;
 use titan_store::StoredBatch;
 use titan_store::detached::DetachRecord;
@@ -132,12 +132,13 @@ fn format_status(
 /// A group of tasks that did not complete, with the first few of them.
 struct ListedFailure<'a> {
     summary: &'a FailureSummary,
+    history: &'a BatchHistory,
     tasks: Vec<TaskView<'a>>,
 }
 
 impl<'a> ListedFailure<'a> {
     fn new(summary: &'a FailureSummary, history: &'a BatchHistory) -> Self {
-        Self { summary, tasks: summary.task_ids.iter().map(|task| history.task(*task)).collect() }
+        Self { summary, history, tasks: summary.task_ids.iter().map(|task| history.task(*task)).collect() }
     }
 
     fn ids(&self) -> Vec<String> {
@@ -305,7 +306,7 @@ fn format_text(batch: &StoredBatch, view: &BatchView, failures: &[ListedFailure<
         let _ = writeln!(text, "  list the failed tasks with: {}", batch.command("tasks --state failed"));
         let _ = writeln!(text, "  show a task's output with: {} TASK", batch.command("logs"));
     }
-    if let Some(command) = suggested_resume_command(batch, view) {
+    if let Some(command) = suggested_resume_command(batch, view, failures) {
         let _ = writeln!(text, "  resume with: {command}");
     }
     text
@@ -372,15 +373,17 @@ fn write_service_replicas(text: &mut String, services: &[ServiceReplicaProgress]
     }
 }
 
-fn suggested_resume_command(batch: &StoredBatch, view: &BatchView) -> Option<String> {
+fn suggested_resume_command(batch: &StoredBatch, view: &BatchView, failures: &[ListedFailure<'_>]) -> Option<String> {
     match view.state {
         _ if !view.manager_hosts.is_empty() => None,
-        BatchLifecycle::Interrupted | BatchLifecycle::Failed if batch.is_embedded() => None,
+        BatchLifecycle::Interrupted if batch.is_embedded() => None,
         BatchLifecycle::Interrupted if view.damage.is_some() => Some(batch.resume_command(" --recover")),
         // A recovery does not reopen a finished batch.
         _ if view.damage.is_some() => None,
         BatchLifecycle::Interrupted => Some(batch.resume_command("")),
-        BatchLifecycle::Failed => Some(batch.resume_command(" --retry-failed")),
+        BatchLifecycle::Failed => {
+            retry::suggest_command(batch, failures.first().map_or(&BatchHistory::default(), |failure| failure.history))
+        }
         BatchLifecycle::Running | BatchLifecycle::Completed | BatchLifecycle::Cancelled => None,
     }
 }
@@ -431,7 +434,7 @@ fn format_json(batch: &StoredBatch, view: &BatchView, failures: &[ListedFailure<
             "upload": progress.upload,
             "download": progress.download,
             "failures": failures.iter().map(ListedFailure::to_json).collect::<Vec<_>>(),
-            "resume_command": suggested_resume_command(batch, view),
+            "resume_command": suggested_resume_command(batch, view, failures),
             "directory": batch.path.display().to_string(),
         }),
     )

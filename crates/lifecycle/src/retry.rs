@@ -1,4 +1,4 @@
-//! The limits that a hint suggests for the retry of tasks that ran out of time or memory.
+//! The command that hints suggest for a retry, with higher limits for tasks that ran out of time or memory.
 
 use std::collections::BTreeSet;
 
@@ -6,16 +6,27 @@ use titan_manager::{RowLimits, TaskLifecycle};
 use titan_proto::failure::{FailureKind, FailureReason};
 use titan_proto::id::JobId;
 use titan_spec::batch::{Job, JobValues};
+use titan_store::StoredBatch;
 use titan_store::history::{BatchHistory, TaskView};
 
 const MIB: u64 = 1 << 20;
 
+/// Returns the command that retries the failed tasks of a stored batch, or `None` if only a new batch can succeed.
+pub fn suggest_command(batch: &StoredBatch, history: &BatchHistory) -> Option<String> {
+    use FailureKind::{InputCollision, OutputCollision, UndeclaredServiceState};
+    let failed_tasks = history.tasks().filter(|task| task.state == TaskLifecycle::Failed);
+    let mut kinds = failed_tasks.filter_map(|task| task.own_reason().map(FailureReason::kind)).peekable();
+    let needs_new_batch = kinds.peek().is_some()
+        && kinds.all(|kind| matches!(kind, InputCollision | OutputCollision | UndeclaredServiceState));
+    (!needs_new_batch && !batch.is_embedded()).then(|| RetryLimits::new(history, None).format_command(batch))
+}
+
 #[derive(Default)]
-pub(super) struct RetryLimits {
+pub struct RetryLimits {
     timeout_s: Option<u64>,
     memory_mib: Option<u64>,
     /// Whether a task was killed for its memory, and no host has more.
-    pub(super) needs_larger_host: bool,
+    pub needs_larger_host: bool,
 }
 
 /// A limit that tasks have exceeded.
@@ -27,7 +38,7 @@ struct ExceededLimit {
 }
 
 impl RetryLimits {
-    pub(super) fn new(history: &BatchHistory, max_host_memory_bytes: Option<u64>) -> Self {
+    pub fn new(history: &BatchHistory, max_host_memory_bytes: Option<u64>) -> Self {
         let timeout_ms = ExceededLimit::find(history, FailureKind::TimedOut, |_, limits| limits.timeout_ms);
         let memory_mib = ExceededLimit::find(history, FailureKind::MemoryLimitExceeded, |task, limits| {
             // A limit that is enforced by polling can be exceeded by far.
@@ -44,11 +55,10 @@ impl RetryLimits {
         }
     }
 
-    /// Returns the options of `titan resume`, each with a leading space.
-    pub(super) fn format_options(&self) -> String {
-        let timeout = self.timeout_s.map(|seconds| format!(" --timeout {seconds}s"));
-        let memory = self.memory_mib.map(|mib| format!(" --memory {mib}M"));
-        timeout.into_iter().chain(memory).collect()
+    pub fn format_command(&self, batch: &StoredBatch) -> String {
+        let timeout = self.timeout_s.map_or_default(|seconds| format!(" --timeout {seconds}s"));
+        let memory = self.memory_mib.map_or_default(|mib| format!(" --memory {mib}M"));
+        batch.resume_command(&format!(" --retry-failed{timeout}{memory}"))
     }
 }
 
@@ -83,7 +93,7 @@ impl ExceededLimit {
 }
 
 /// Returns the limits of a task, or `None` if they are invalid.
-pub(super) fn row_limits(job: &Job, task_index: u32, values: &[Vec<u8>]) -> Option<RowLimits> {
+pub fn row_limits(job: &Job, task_index: u32, values: &[Vec<u8>]) -> Option<RowLimits> {
     let position = if let JobValues::Array(array) = &job.values { array.position(task_index) } else { task_index };
     job.limits.for_row(values, u64::from(position) + 1).ok()
 }
