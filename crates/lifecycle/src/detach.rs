@@ -22,49 +22,53 @@ use crate::error::{LifecycleError, LifecycleStep};
 use crate::frontend::{MessageLevel, Presenter};
 use crate::handle::BatchHandle;
 use crate::initial_allocations;
-use crate::run::{BatchRun, RunMode};
+use crate::run::{BatchRun, RunFuture, RunMode};
 
 const UPLOAD_DISPLAY_INTERVAL: Duration = Duration::from_secs(1);
 
-impl BatchRun<'_> {
+impl<'a> BatchRun<'a> {
     /// Starts a new batch on its hosts, without running a manager locally. `placement` selects the hosts of the manager
     /// replicas.
-    pub async fn detach(
+    pub fn detach(
         mut self,
-        placement: &ReplicaPlacement,
-        presenter: &dyn Presenter,
+        placement: &'a ReplicaPlacement,
+        presenter: &'a dyn Presenter,
         mut shutdown: ShutdownReceiver,
-    ) -> Result<DetachRecord, LifecycleError> {
-        if !self.prepared.batch().cluster.hosts.iter().any(can_run_detached) {
-            return Err(Error::usage("cannot detach the batch: all of its hosts depend on the local machine").into());
-        }
-        self.set_up(/* is_detached */ true, presenter, &mut shutdown).await?;
-        let Self { handle, mode, prepared, .. } = self;
-        let cluster = &prepared.batch().cluster;
-        let directory = prepared.directory();
-        let mut report_progress = |message: &str| presenter.show(MessageLevel::Info, message);
-        describe_excluded_host(cluster).inspect(|message| report_progress(message));
-        let client = BatchClient::new(&handle.stored);
-        let result = tokio::select! {
-            result = client.prepare_detached_start(&reject_legacy, prepared, placement, &mut report_progress) => result,
-            reason = shutdown.next() => return Err(handle.interrupted_error(LifecycleStep::StartDetached, reason)),
-            () = wait_for_cancel_during_handover(&handle.stored.path) => {
-                return Err(LifecycleError::CancelledDuringHandover(handle.stored.id.clone()));
+    ) -> RunFuture<'a, DetachRecord> {
+        Box::pin(async move {
+            if !self.prepared.batch().cluster.hosts.iter().any(can_run_detached) {
+                return Err(
+                    Error::usage("cannot detach the batch: all of its hosts depend on the local machine").into()
+                );
             }
-            never = show_upload(&handle.stored.path, presenter) => match never {},
-        };
-        // Do not keep a new batch that was rejected as invalid.
-        if matches!(mode, RunMode::New) && result.as_ref().is_err_and(|error| error.kind == ErrorKind::Usage) {
-            directory.discard();
-        }
-        let handover = result?;
-        presenter.clear();
-        let detach_record = handle.commit_handover(handover).await?;
-        tokio::select! {
-            result = initial_allocations::check_accepted(&client, &detach_record, cluster, &*handle.frontend) => result?,
-            _ = shutdown.next() => {}
-        }
-        Ok(detach_record)
+            self.set_up(/* is_detached */ true, presenter, &mut shutdown).await?;
+            let Self { handle, mode, prepared, .. } = self;
+            let cluster = &prepared.batch().cluster;
+            let directory = prepared.directory();
+            let mut report_progress = |message: &str| presenter.show(MessageLevel::Info, message);
+            describe_excluded_host(cluster).inspect(|message| report_progress(message));
+            let client = BatchClient::new(&handle.stored);
+            let result = tokio::select! {
+                result = client.prepare_detached_start(&reject_legacy, prepared, placement, &mut report_progress) => result,
+                reason = shutdown.next() => return Err(handle.interrupted_error(LifecycleStep::StartDetached, reason)),
+                () = wait_for_cancel_during_handover(&handle.stored.path) => {
+                    return Err(LifecycleError::CancelledDuringHandover(handle.stored.id.clone()));
+                }
+                never = show_upload(&handle.stored.path, presenter) => match never {},
+            };
+            // Do not keep a new batch that was rejected as invalid.
+            if matches!(mode, RunMode::New) && result.as_ref().is_err_and(|error| error.kind == ErrorKind::Usage) {
+                directory.discard();
+            }
+            let handover = result?;
+            presenter.clear();
+            let detach_record = handle.commit_handover(handover).await?;
+            tokio::select! {
+                result = initial_allocations::check_accepted(&client, &detach_record, cluster, &*handle.frontend) => result?,
+                _ = shutdown.next() => {}
+            }
+            Ok(detach_record)
+        })
     }
 }
 

@@ -75,6 +75,6 @@ pub use monitor::BatchMonitor;
 pub use reader::BatchReader;
 pub use recover::RecoveryGoal;
 pub use resume::{ResumeOptions, ResumeOutcome, can_resume_by_default};
-pub use run::{BatchRun, FinishedRun, OpenBatch, RunMode};
+pub use run::{BatchRun, FinishedRun, OpenBatch, RunFuture, RunMode};
 pub use start::{NewBatch, StartOptions, check, plan};
 pub use titan_control::selection::FileLists;

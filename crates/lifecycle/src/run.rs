@@ -1,5 +1,6 @@
 //! Runs an open batch, and records its outcome.
 
+use std::pin::Pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -66,6 +67,9 @@ pub struct BatchRun<'a> {
     is_recovery: bool,
 }
 
+/// A future that is boxed so that it is compiled here, instead of in each front end.
+pub type RunFuture<'a, T> = Pin<Box<dyn Future<Output = Result<T, LifecycleError>> + 'a>>;
+
 /// The result of a run. A run that hits a local write error returns a [`LifecycleError`] instead.
 #[derive(Debug)]
 pub struct FinishedRun {
@@ -112,7 +116,7 @@ impl OpenBatch {
     }
 }
 
-impl BatchRun<'_> {
+impl<'a> BatchRun<'a> {
     /// Returns a monitor for the run's presenter.
     pub fn monitor(&self) -> BatchMonitor {
         let mut monitor = BatchMonitor::new(&self.prepared, !matches!(self.mode, RunMode::Ephemeral));
@@ -126,45 +130,47 @@ impl BatchRun<'_> {
     }
 
     /// Runs the batch, or downloads its results, until it finishes, is detached or is stopped.
-    pub async fn execute(
+    pub fn execute(
         mut self,
-        presenter: &mut dyn Presenter,
+        presenter: &'a mut dyn Presenter,
         mut shutdown: ShutdownReceiver,
-    ) -> Result<FinishedRun, LifecycleError> {
-        self.set_up(/* is_detached */ false, presenter, &mut shutdown).await?;
-        let Self { handle, mode, prepared, retry_failed, log_mode, is_recovery } = self;
-        let client = BatchClient::new(&handle.stored);
-        let finalizer = RunFinalizer {
-            handle,
-            client: client.clone(),
-            mode,
-            batch: prepared.batch(),
-            directory: prepared.directory(),
-            is_first_run: prepared.is_new(),
-            is_recovery,
-            naming: Arc::clone(prepared.naming()),
-        };
-        let had_retained_files = prepared.recovered().has_retained_files;
-        let had_repeated_tasks = prepared.recovered().has_repeated_tasks;
-        let task_logs = TaskLogs::open(&prepared, log_mode, retry_failed).map_err(titan_config::Error::from)?;
-        let reporter = task_logs.wrap(presenter.take_reporter()?);
-        let mut run_report = match mode {
-            RunMode::Download(detach_record) => {
-                let client = if is_recovery { client.for_recovery() } else { client };
-                client.download(detach_record, prepared, presenter.observer(), reporter, &mut shutdown).await?
+    ) -> RunFuture<'a, FinishedRun> {
+        Box::pin(async move {
+            self.set_up(/* is_detached */ false, presenter, &mut shutdown).await?;
+            let Self { handle, mode, prepared, retry_failed, log_mode, is_recovery } = self;
+            let client = BatchClient::new(&handle.stored);
+            let finalizer = RunFinalizer {
+                handle,
+                client: client.clone(),
+                mode,
+                batch: prepared.batch(),
+                directory: prepared.directory(),
+                is_first_run: prepared.is_new(),
+                is_recovery,
+                naming: Arc::clone(prepared.naming()),
+            };
+            let had_retained_files = prepared.recovered().has_retained_files;
+            let had_repeated_tasks = prepared.recovered().has_repeated_tasks;
+            let task_logs = TaskLogs::open(&prepared, log_mode, retry_failed).map_err(titan_config::Error::from)?;
+            let reporter = task_logs.wrap(presenter.take_reporter()?);
+            let mut run_report = match mode {
+                RunMode::Download(detach_record) => {
+                    let client = if is_recovery { client.for_recovery() } else { client };
+                    client.download(detach_record, prepared, presenter.observer(), reporter, &mut shutdown).await?
+                }
+                _ => prepared.run(presenter.observer(), reporter, &mut shutdown).await?,
+            };
+            drop(shutdown);
+            presenter.clear();
+            run_report.has_retained_files |= had_retained_files;
+            run_report.has_repeated_tasks |= had_repeated_tasks;
+            if presenter.has_panicked() {
+                // Report only the panic, because it probably caused any other errors.
+                run_report.shutdown_reason = Some(ShutdownReason::Bug);
+                run_report.write_error = None;
             }
-            _ => prepared.run(presenter.observer(), reporter, &mut shutdown).await?,
-        };
-        drop(shutdown);
-        presenter.clear();
-        run_report.has_retained_files |= had_retained_files;
-        run_report.has_repeated_tasks |= had_repeated_tasks;
-        if presenter.has_panicked() {
-            // Report only the panic, because it probably caused any other errors.
-            run_report.shutdown_reason = Some(ShutdownReason::Bug);
-            run_report.write_error = None;
-        }
-        finalizer.finalize(run_report, presenter).await
+            finalizer.finalize(run_report, presenter).await
+        })
     }
 
     /// Installs the environments of the jobs, and applies the plan of a new batch with `--reuse`. A new
