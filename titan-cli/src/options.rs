@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use clap::builder::{PossibleValue, PossibleValuesParser, TypedValueParser};
 use clap::{ArgAction, Args};
-use titan_config::cluster::{parse_policy, parse_speculate};
+use titan_config::cluster::{SleepPolicy, parse_policy, parse_speculate};
 use titan_config::policy::PolicyKind;
 use titan_config::units::parse_duration;
 use titan_control::client::ReplicaPlacement;
@@ -87,8 +87,8 @@ impl CommonOptions {
             working_dir,
             host_summary: selection.summary,
             host_request: Some(selection.request),
+            sleep_policy: SleepPolicy::new(&selection.cluster.scheduler),
             cluster: selection.cluster,
-            sleep_policy: selection.sleep_policy,
             settings,
             jobs: Vec::new(),
             output,

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, mpsc};
 
 use titan_config::Error;
-use titan_config::cluster::{Cluster, SleepPolicy};
+use titan_config::cluster::Cluster;
 use titan_control::client::ReplicaPlacement;
 use titan_engine::runtime::block_on;
 use titan_engine::sinks::deferred::NoopReporter;
@@ -250,11 +250,9 @@ impl Batch {
     }
 
     fn resume_with(&self, options: ResumeOptions) -> Result<Run, BatchError> {
-        let hosts = self.cluster.as_deref().map(|cluster| HostSelection {
-            summary: None,
-            cluster: cluster.clone(),
-            sleep_policy: SleepPolicy::for_program(&cluster.scheduler),
-            request: StoredHostRequest::default(),
+        let hosts = self.cluster.as_deref().cloned().map(|mut cluster| {
+            cluster.scheduler.inhibits_sleep = false;
+            HostSelection { summary: None, cluster, request: StoredHostRequest::default() }
         });
         let validate_cluster =
             |batch: &mut BatchDefinition| check_cluster(self.cluster.as_deref().unwrap_or(&batch.cluster));

@@ -6,7 +6,6 @@ use std::path::Path;
 use toml::Spanned;
 use toml::de::{DeTable, DeValue};
 
-use super::SleepPolicy;
 use super::host::{self, CommonHostSettings};
 use super::{Cluster, Host, Trust, scheduler, ssh, state};
 use crate::text::{printable, shorten};
@@ -31,39 +30,33 @@ impl Cluster {
     ///
     /// Paths in the file are not resolved; call [`Cluster::anchor_paths`] to resolve them.
     pub fn parse(text: &str, path: &Path, trust: Trust) -> Result<Self, ConfigError> {
-        Self::parse_with_sleep_policy(ErrorCollector::default(), text, path, trust).map(|(cluster, _)| cluster)
+        Self::parse_collecting(ErrorCollector::default(), text, path, trust)
     }
 
     /// Like [`Cluster::parse`], for a file that Titan already accepted when it started a batch.
     ///
     /// Skips the checks that older versions of Titan lacked, so that their batches remain resumable.
     pub fn parse_accepted(text: &str, path: &Path, trust: Trust) -> Result<Self, ConfigError> {
-        Self::parse_with_sleep_policy(ErrorCollector::lenient(), text, path, trust).map(|(cluster, _)| cluster)
+        Self::parse_collecting(ErrorCollector::lenient(), text, path, trust)
     }
 
-    /// Like [`Cluster::parse`], but also returns the settings that a `Cluster` does not hold.
-    #[doc(hidden)]
-    pub fn parse_with_sleep_policy(
+    fn parse_collecting(
         mut errors: ErrorCollector,
         text: &str,
         path: &Path,
         trust: Trust,
-    ) -> Result<(Self, SleepPolicy), ConfigError> {
+    ) -> Result<Self, ConfigError> {
         let file_name = printable(&path.to_string_lossy());
         let document = parse_document(text, &file_name)?;
         // Opening the reader also records an error for each unknown top-level key.
         let host_tables = extract_host_tables(&mut SectionReader::open(&ROOT_SCHEMA, &document, &mut errors));
         let tables = document.get_ref();
-        let mut sleep_policy = SleepPolicy::UNCONFIGURED;
-        let scheduler = read_table(tables, "scheduler", &scheduler::SCHEMA, &mut errors, |section| {
-            sleep_policy = scheduler::read_sleep_policy(section);
-            scheduler::read(section)
-        });
+        let scheduler = read_table(tables, "scheduler", &scheduler::SCHEMA, &mut errors, scheduler::read);
         let ssh = read_table(tables, "ssh", &ssh::SCHEMA, &mut errors, |section| ssh::read(section, trust));
         let state = read_table(tables, "state", &state::SCHEMA, &mut errors, state::read);
         let defaults = read_table(tables, "defaults", &host::DEFAULTS_SCHEMA, &mut errors, CommonHostSettings::read);
         let hosts = read_hosts(host_tables, &defaults, trust, &mut errors);
-        errors.into_result(&file_name, text, (Self { hosts, scheduler, ssh, state }, sleep_policy))
+        errors.into_result(&file_name, text, Self { hosts, scheduler, ssh, state })
     }
 }
 

@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::SleepPolicy;
 use crate::ValueError;
 use crate::policy::PolicyKind;
 use crate::suggest::closest_match;
@@ -55,6 +54,8 @@ pub struct Scheduler {
     pub unhealthy_after: Duration,
     /// How long an agent keeps running without contact with its manager. If zero, it exits when it is disconnected.
     pub lease: Duration,
+    /// Whether the default lease is kept from growing with the age of a host's tasks. Any other lease is always fixed.
+    pub has_fixed_lease: bool,
     /// How long to wait for a host when none is connected.
     ///
     /// If `None`, the timeout equals `lease` but is at least 10 s, and Titan waits at startup only if agents from an
@@ -78,6 +79,8 @@ pub struct Scheduler {
     /// Whether speculative execution is enabled: when no tasks are waiting, idle hosts run a duplicate attempt of
     /// unusually slow, idempotent tasks.
     pub speculates: bool,
+    /// Whether the `titan` command keeps its machine from sleeping when idle. A Rust program is in charge of that itself.
+    pub inhibits_sleep: bool,
 }
 
 impl Default for Scheduler {
@@ -88,6 +91,7 @@ impl Default for Scheduler {
             heartbeat: Duration::from_secs(10),
             unhealthy_after: Duration::from_secs(30),
             lease: Duration::from_secs(600),
+            has_fixed_lease: false,
             wait_for_hosts: None,
             quarantine: Duration::from_secs(300),
             retries: None,
@@ -96,6 +100,7 @@ impl Default for Scheduler {
             min_workers: 1,
             ports: None,
             speculates: true,
+            inhibits_sleep: true,
         }
     }
 }
@@ -202,6 +207,7 @@ pub(super) fn read(section: &mut SectionReader<'_, '_>) -> Scheduler {
         heartbeat: section.duration("heartbeat").unwrap_or(defaults.heartbeat),
         unhealthy_after: section.duration("unhealthy_after").unwrap_or(defaults.unhealthy_after),
         lease: section.duration("lease").unwrap_or(defaults.lease),
+        has_fixed_lease: section.has_key("lease"),
         wait_for_hosts: section.duration("wait_for_hosts"),
         quarantine: section.duration("quarantine").unwrap_or(defaults.quarantine),
         retries: section.integer("retries", 0..=MAX_COUNT),
@@ -210,6 +216,7 @@ pub(super) fn read(section: &mut SectionReader<'_, '_>) -> Scheduler {
         min_workers: section.integer("min_workers", 1..=MAX_COUNT).unwrap_or(defaults.min_workers),
         speculates: section.parse_with("speculate", parse_speculation_mode).unwrap_or(defaults.speculates),
         ports: section.parse_with("ports", parse_ports),
+        inhibits_sleep: section.boolean("inhibit_sleep").unwrap_or(defaults.inhibits_sleep),
     };
     if let Err(error) = scheduler.check() {
         // Report the error at the first conflicting key that the file sets.
@@ -217,14 +224,6 @@ pub(super) fn read(section: &mut SectionReader<'_, '_>) -> Scheduler {
         section.reject_value(key, error.to_string(), error.hint());
     }
     scheduler
-}
-
-pub(super) fn read_sleep_policy(section: &mut SectionReader<'_, '_>) -> SleepPolicy {
-    let defaults = SleepPolicy::UNCONFIGURED;
-    SleepPolicy {
-        max_lease: if section.has_key("lease") { None } else { defaults.max_lease },
-        inhibits_sleep: section.boolean("inhibit_sleep").unwrap_or(defaults.inhibits_sleep),
-    }
 }
 
 /// An inclusive range of TCP ports.

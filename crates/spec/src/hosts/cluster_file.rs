@@ -2,10 +2,10 @@
 
 use std::path::{Path, PathBuf};
 
-use titan_config::cluster::{Cluster, SleepPolicy, Trust};
+use titan_config::cluster::{Cluster, Trust};
 use titan_config::text::printable;
 use titan_config::toml_file::anchor::Anchor;
-use titan_config::toml_file::{ErrorCollector, read_text};
+use titan_config::toml_file::read_text;
 
 use super::{HostError, HostSelectionEnv};
 use crate::batch::ClusterFileOrigin;
@@ -24,7 +24,6 @@ pub(super) struct ClusterFile {
     /// The path as it was specified or found. A relative path is relative to the current directory.
     pub(super) path: PathBuf,
     pub(super) cluster: Cluster,
-    pub(super) sleep_policy: SleepPolicy,
 }
 
 impl ClusterFile {
@@ -49,8 +48,8 @@ impl ClusterFile {
         let text = read_text(&full_path, &display_path, hint)?;
         let is_new_batch = environment.previous_cluster_file.is_none();
         // When resuming, parse leniently: the version of Titan that accepted the file may have had fewer checks.
-        let errors = if is_new_batch { ErrorCollector::default() } else { ErrorCollector::lenient() };
-        let (mut cluster, sleep_policy) = Cluster::parse_with_sleep_policy(errors, &text, &path, trust)?;
+        let parse = if is_new_batch { Cluster::parse } else { Cluster::parse_accepted };
+        let mut cluster = parse(&text, &path, trust)?;
         // Paths in the cluster file are relative to the file's directory.
         let base_dir = full_path.parent().unwrap_or(&environment.current_dir);
         cluster.anchor_paths(Anchor { base_dir, home: environment.home.as_deref() });
@@ -59,7 +58,7 @@ impl ClusterFile {
         if is_new_batch {
             cluster.check_folders(&text, &display_path)?;
         }
-        Ok(Some(Self { display_path, origin, path, cluster, sleep_policy }))
+        Ok(Some(Self { display_path, origin, path, cluster }))
     }
 
     /// Describes the file for messages: its path, and whether it came from `$TITAN_CLUSTER`.

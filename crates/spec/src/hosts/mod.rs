@@ -89,7 +89,6 @@ pub struct HostSelection {
     pub summary: Option<String>,
     /// The selected hosts, with the settings from the cluster file.
     pub cluster: Cluster,
-    pub sleep_policy: SleepPolicy,
     /// The options to store with the batch, so that the selection can be repeated on resume.
     pub request: StoredHostRequest,
 }
@@ -184,14 +183,12 @@ impl HostRequest {
             ..StoredHostRequest::default()
         };
         let mut cluster = Cluster::default();
-        let mut sleep_policy = SleepPolicy::UNCONFIGURED;
         if let Some(cluster_file) = cluster_file {
             stored_request.cluster_file = Some(cluster_file.path);
             stored_request.origin = Some(cluster_file.origin);
             cluster = cluster_file.cluster;
-            sleep_policy = cluster_file.sleep_policy;
         }
-        Ok(HostSelection { summary, cluster: cluster.with_hosts(hosts), sleep_policy, request: stored_request })
+        Ok(HostSelection { summary, cluster: cluster.with_hosts(hosts), request: stored_request })
     }
 }
 
@@ -225,8 +222,8 @@ impl HostSelection {
     /// Assigns the selected hosts to `batch`.
     pub fn apply_to(self, batch: &mut Batch) {
         // A batch whose lease is fixed keeps it, because it may have been stored in a format without grants.
-        let max_lease = batch.sleep_policy.max_lease.and(self.sleep_policy.max_lease);
-        batch.sleep_policy = SleepPolicy { max_lease, ..self.sleep_policy };
+        let policy = SleepPolicy::new(&self.cluster.scheduler);
+        batch.sleep_policy = SleepPolicy { max_lease: batch.sleep_policy.max_lease.and(policy.max_lease), ..policy };
         batch.cluster = self.cluster;
         batch.host_summary = self.summary;
         batch.host_request = Some(self.request);
