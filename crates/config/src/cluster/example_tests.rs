@@ -75,6 +75,7 @@ fn fully_uncommented_example_is_valid() {
         cluster.scheduler,
         Scheduler {
             lease: Duration::from_mins(30),
+            has_fixed_lease: true,
             retries: Some(2),
             retry_wait: Some(Duration::from_secs(10)),
             wait_for_hosts: Some(Duration::from_secs(3_600)),
