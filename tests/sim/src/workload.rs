@@ -60,7 +60,7 @@ pub(crate) fn build_batch(scenario: &SimScenario, directory: &Path) -> io::Resul
         working_dir: directory.to_owned(),
         root: directory.to_owned(),
         cluster: build_cluster(scenario),
-        sleep_policy: SleepPolicy { max_lease: scenario.max_lease, inhibits_sleep: true },
+        sleep_policy: SleepPolicy { max_lease: scenario.max_lease, ..SleepPolicy::UNCONFIGURED },
         settings: BatchSettings {
             kill_after: STOP_TIMEOUT,
             halt: scenario.halt,

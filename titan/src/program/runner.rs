@@ -41,7 +41,7 @@ pub(super) fn empty_batch(cluster: &Cluster) -> Result<BatchDefinition, Error> {
         root: working_dir.clone(),
         working_dir,
         cluster: cluster.clone(),
-        sleep_policy: SleepPolicy { inhibits_sleep: false, ..SleepPolicy::new(&cluster.scheduler) },
+        sleep_policy: SleepPolicy::for_program(&cluster.scheduler),
         ..BatchDefinition::default()
     })
 }

@@ -19,9 +19,17 @@ pub struct SleepPolicy {
 }
 
 impl SleepPolicy {
+    /// The policy of the command line, if no cluster file sets `lease` or `inhibit_sleep`.
+    pub const UNCONFIGURED: Self = Self { max_lease: Some(MAX_LEASE), inhibits_sleep: true };
+
     pub fn new(scheduler: &Scheduler) -> Self {
         let may_grow = !scheduler.has_fixed_lease && scheduler.lease == Scheduler::default().lease;
         Self { max_lease: may_grow.then_some(MAX_LEASE), inhibits_sleep: scheduler.inhibits_sleep }
+    }
+
+    /// Returns the policy for a Rust program's cluster. The program is in charge of keeping its machine awake.
+    pub fn for_program(scheduler: &Scheduler) -> Self {
+        Self { inhibits_sleep: false, ..Self::new(scheduler) }
     }
 }
 
@@ -36,15 +44,15 @@ mod tests {
 
     #[test]
     fn lease_in_cluster_file_is_fixed_even_if_it_equals_the_default() {
-        assert_eq!(parse(""), SleepPolicy { max_lease: Some(MAX_LEASE), inhibits_sleep: true });
+        assert_eq!(parse(""), SleepPolicy::UNCONFIGURED);
         assert_eq!(parse("[scheduler]\ninhibit_sleep = false"), SleepPolicy { inhibits_sleep: false, ..parse("") });
         assert_eq!(parse("[scheduler]\nlease = '10m'"), SleepPolicy { max_lease: None, inhibits_sleep: true });
     }
 
     #[test]
     fn lease_that_a_program_has_changed_is_fixed() {
-        assert_eq!(SleepPolicy::new(&Scheduler::default()).max_lease, Some(MAX_LEASE));
+        assert_eq!(SleepPolicy::for_program(&Scheduler::default()).max_lease, Some(MAX_LEASE));
         let scheduler = Scheduler { lease: Duration::from_secs(60), ..Scheduler::default() };
-        assert_eq!(SleepPolicy::new(&scheduler).max_lease, None);
+        assert_eq!(SleepPolicy::for_program(&scheduler).max_lease, None);
     }
 }
