@@ -60,7 +60,7 @@ impl FinalReport<'_> {
         }
         let limits =
             history.map(|history| RetryLimits::new(history, self.run_report.max_host_memory_bytes)).unwrap_or_default();
-        let retry_command = limits.format_command(&self.presenter.stored_batch);
+        let retry_command = limits.format_command(self.presenter.stored_batch);
         if limits.needs_larger_host {
             text += &format!("\n  no host has enough memory; add --hosts with a larger one to: {retry_command}");
         } else if steps.contains(&NextStep::Retry) {
