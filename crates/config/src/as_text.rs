@@ -13,6 +13,7 @@ use base64::engine::general_purpose::STANDARD;
 use serde::de::{DeserializeOwned, Error, MapAccess, Visitor};
 use serde::ser::SerializeMap;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use titan_proto::files::LocalPath;
 
 /// Key of the JSON object that holds non-UTF-8 bytes.
 const BASE64_KEY: &str = "base64";
@@ -64,6 +65,18 @@ impl AsText for PathBuf {
 
     fn from_text(text: TextBytes) -> Self {
         Self::from(OsString::from_vec(text.0))
+    }
+}
+
+impl AsText for LocalPath {
+    type Text = TextBytes;
+
+    fn to_text(&self) -> TextBytes {
+        TextBytes(self.to_vec())
+    }
+
+    fn from_text(text: TextBytes) -> Self {
+        Self::new(text.0)
     }
 }
 

@@ -92,8 +92,12 @@ pub(crate) fn check_first_remote_host(batch: &Batch, batch_dir: &Path, version: 
     for job in batch.jobs.iter().filter(|job| job.has_shared_inputs()) {
         match list_sendable_inputs(batch, job) {
             Ok(SharedFiles { files, unnamed_paths, .. }) => {
-                named_paths
-                    .extend(files.into_iter().map(|file| file.task_path).filter(|path| !unnamed_paths.contains(path)));
+                named_paths.extend(
+                    files
+                        .into_iter()
+                        .map(|file| Vec::from(file.task_path))
+                        .filter(|path| !unnamed_paths.contains(&path[..])),
+                );
             }
             Err(error @ (InputError::Credentials(_) | InputError::HomeDirectory(_))) => return Err(to_error(error)),
             // The tasks can still get the snapshot's version of a file that is missing now.
@@ -157,12 +161,12 @@ fn describe_shared_files(
             format_path_list([&path])
         ));
     }
-    let external_symlinks: Vec<&Vec<u8>> =
-        files.iter().filter(|file| file.is_external_symlink()).map(|file| &file.task_path).collect();
+    let external_symlinks: Vec<Vec<u8>> =
+        files.iter().filter(|file| file.is_external_symlink()).map(|file| file.task_path.to_vec()).collect();
     if !external_symlinks.is_empty() {
         lines.push(format!(
             "apart from declared inputs, sending symlinks without their targets, which are elsewhere: {}",
-            format_path_list(external_symlinks)
+            format_path_list(&external_symlinks)
         ));
     }
     lines

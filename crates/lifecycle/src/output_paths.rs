@@ -78,7 +78,11 @@ fn other_paths(batch: &Batch) -> Vec<(&'static str, PathBuf)> {
                 .iter()
                 .flat_map(|output| output.outputs(values, number, &job.derived.project_dir))
                 .flatten();
-            paths.extend(outputs.map(|output| ("an output of a task", output.local_path(&output.pattern.text))));
+            paths.extend(
+                outputs.map(|output| {
+                    ("an output of a task", output.local_path(&output.pattern.text).as_path().to_owned())
+                }),
+            );
         }
     }
     paths

@@ -12,7 +12,6 @@ use titan_manager::LEASE_GRACE_PERIOD;
 use titan_manager::journal::{BootId, RecoveredState};
 use titan_proto::id::BatchId;
 use titan_spec::batch::{Batch, BatchFileInfo, BatchKind, Job};
-use titan_spec::paths::path_from_bytes;
 use titan_store::end_marker::EndMarker;
 use titan_store::{BatchStore, StoredBatch, view};
 
@@ -107,7 +106,7 @@ fn has_same_variables(file: &BatchFileInfo, other: &BatchFileInfo) -> bool {
 fn find_common_output(batch: &Batch, other: &Batch) -> Option<PathBuf> {
     let outputs_of = |batch: &Batch| -> BTreeSet<PathBuf> {
         let outputs = batch.jobs.iter().flat_map(Job::previewed_outputs);
-        outputs.map(|output| titan_fs::normalize(&batch.root.join(path_from_bytes(&output.local_pattern())))).collect()
+        outputs.map(|output| titan_fs::normalize(&batch.root.join(output.local_glob()))).collect()
     };
     let find_within = |paths: &BTreeSet<PathBuf>, parents: &BTreeSet<PathBuf>| {
         paths.iter().find(|path| path.ancestors().any(|ancestor: &Path| parents.contains(ancestor))).cloned()

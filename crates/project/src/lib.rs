@@ -2,7 +2,9 @@
 //!
 //! # Layout
 //!
-//! - [`files`]: lists a task's inputs, and tracks the file versions that each task wrote.
+//! - [`files`]: lists and hashes local files, and tracks the file versions that each task wrote.
+//! - [`reads`]: resolves what a task reads to files, each with its source.
+//! - [`staging`]: turns those files into the listings of an attempt, and into its signature.
 //! - [`snapshot`]: records the shared inputs when a batch starts.
 //! - [`environment`]: installs the jobs' Python and conda environments on the hosts.
 //! - [`commit`]: moves outputs into the project.
@@ -20,8 +22,8 @@
 //! - A task's result is a *change set*: the files that the task wrote, and a *removal* entry for each input that it
 //!   changed or deleted. A removal describes the input as the task received it, so conflicts with local edits can be
 //!   detected from the result alone.
-//! - A single `Committer` applies all change sets, and journals the file *versions* that each task wrote. A task's
-//!   *view* is the snapshot plus the newest versions written by its *predecessors*, the tasks that it depends on.
+//! - A single `Committer` applies all change sets, and journals the file *versions* that each task wrote. A task gets
+//!   the snapshot, overlaid with the newest versions written by its *predecessors*, the tasks that it depends on.
 //! - The *version store* in the batch directory holds versions that tasks may still need. A large file moves there only
 //!   when it is replaced, so that a pipeline does not need twice the disk space. Until then, it is read from the
 //!   project. The store keeps one file per distinct content, so each version's mode and modification time are recorded
@@ -49,6 +51,8 @@ pub mod commit;
 pub mod environment;
 pub mod fetch;
 pub mod files;
+pub mod reads;
 pub mod report;
 pub mod reuse;
 pub mod snapshot;
+pub mod staging;

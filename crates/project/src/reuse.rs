@@ -43,7 +43,6 @@ use titan_proto::id::{JobId, TaskId};
 use titan_spec::batch::Batch;
 use titan_spec::batch::deferred::DeferredArray;
 use titan_spec::order::{PartnerKey, TaskOrder};
-use titan_spec::paths::path_from_bytes;
 use titan_store::StoredBatch;
 use titan_store::versions::VersionStore;
 
@@ -200,7 +199,7 @@ impl ReuseCache {
             match (file.content.blob(), state) {
                 (Some(blob), OutputState::RestorableFrom(path)) => store.add_copy(blob, path)?,
                 (Some(blob), _) if file.content.is_symlink() => {
-                    store.add(blob, &results.index.root.join(path_from_bytes(&file.path)))?;
+                    store.add(blob, &results.index.root.join(&file.path))?;
                 }
                 _ => {}
             }

@@ -9,20 +9,9 @@ use rustix::io::Errno;
 use titan_config::Diagnostic;
 use titan_config::paths::resolve_path;
 use titan_fs::temp_files::is_temp_file_name;
-use titan_proto::files::{has_glob, unescape_glob};
+use titan_proto::files::{glob_matches, has_glob, unescape_glob};
 
 use crate::paths::{path_from_bytes, printable_path};
-
-/// The character classes of POSIX, and their ranges.
-const CHARACTER_CLASSES: [(&str, &str); 7] = [
-    ("[:alnum:]", "0-9A-Za-z"),
-    ("[:alpha:]", "A-Za-z"),
-    ("[:digit:]", "0-9"),
-    ("[:lower:]", "a-z"),
-    ("[:space:]", " \t-\r"),
-    ("[:upper:]", "A-Z"),
-    ("[:xdigit:]", "0-9A-Fa-f"),
-];
 
 /// The files that a glob is matched against. The empty path is the directory that relative paths start from.
 pub trait FileTree {
@@ -103,10 +92,9 @@ fn collect_matches(
     if is_recursive {
         collect_matches(tree, dir, rest, matches)?;
     }
-    let pattern = replace_character_classes(component);
     for (name, is_dir) in none_if_absent(dir, tree.list(dir))?.unwrap_or_default() {
         let is_hidden = name.starts_with(b".") && !component.starts_with(b".");
-        if is_hidden || is_temp_file_name(&name) || !fast_glob::glob_match(&pattern, &name) {
+        if is_hidden || is_temp_file_name(&name) || !glob_matches(component, &name) {
             continue;
         }
         // `**` does not follow symlinks, because they can form cycles.
@@ -132,11 +120,6 @@ fn none_if_absent<T>(dir: &[u8], result: io::Result<T>) -> Result<Option<T>, Unr
         }
         Err(source) => Err(UnreadableDirectory { path: if dir.is_empty() { b"." } else { dir }.to_vec(), source }),
     }
-}
-
-fn replace_character_classes(pattern: &[u8]) -> Vec<u8> {
-    let Ok(text) = str::from_utf8(pattern) else { return pattern.to_vec() };
-    CHARACTER_CLASSES.iter().fold(text.to_owned(), |text, (class, ranges)| text.replace(class, ranges)).into_bytes()
 }
 
 /// A validated exclude pattern in `.gitignore` syntax.

@@ -17,7 +17,7 @@ use titan_manager::{JobDependency, KeyJoins};
 use titan_proto::id::{JobId, TaskId};
 
 use crate::batch::join::{JoinError, join_rows};
-use crate::batch::{Job, JobValues, TaskArray};
+use crate::batch::{Job, JobRead, JobValues, TaskArray};
 use task_set::RowSet;
 pub use task_set::TaskSet;
 
@@ -102,7 +102,11 @@ impl TaskOrder {
         }
         // A job depends only on jobs with lower IDs, so one pass in reverse order reaches all transitive dependencies.
         for (id, (job, _)) in jobs.into_iter().rev() {
-            if job.has_shared_inputs() || !job.inputs.is_empty() || order.jobs_with_consumers.contains(&id) {
+            let fills_task_dir = |read: &JobRead<'_>| match read {
+                JobRead::Project | JobRead::Outputs(_) | JobRead::Shared(_) | JobRead::Input(_) => true,
+                JobRead::Stdin(_) | JobRead::Rows(_) => false,
+            };
+            if job.reads().iter().any(fills_task_dir) || order.jobs_with_consumers.contains(&id) {
                 order.jobs_with_consumers.extend(job.dependencies.iter().map(|dependency| dependency.job));
             }
         }

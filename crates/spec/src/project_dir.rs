@@ -6,9 +6,9 @@ use std::path::{Component, Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 use titan_config::as_text;
-use titan_proto::files::{escape_glob, outside};
+use titan_proto::files::{LocalPath, TaskPath, escape_glob, outside};
 
-use crate::paths::{contains_slash_dot_slash, normalize, path_to_bytes};
+use crate::paths::{contains_slash_dot_slash, path_to_bytes};
 
 /// Where the project is on the machine that submitted the batch.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -34,7 +34,7 @@ impl ProjectDir {
         for path in std::path::absolute(dir).into_iter().chain(from_shell).map(|path| titan_fs::normalize(&path)) {
             let is_plain = path.is_absolute() && !path.components().any(|name| name == Component::ParentDir);
             if is_plain && path != canonical && path.canonicalize().is_ok_and(|path| path == canonical) {
-                aliases.insert(normalize(path_to_bytes(&path)));
+                aliases.insert(LocalPath::from_path(&path).to_vec());
             }
         }
         let home = home.map(|home| path_to_bytes(home).to_vec());
@@ -56,9 +56,9 @@ impl ProjectDir {
         }
         let path = match (text.strip_prefix(b"~/"), &self.home) {
             (Some(rest), Some(home)) => {
-                normalize(&[&if is_glob { escape_glob(home) } else { home.clone() }, &b"/"[..], rest].concat())
+                LocalPath::new([&if is_glob { escape_glob(home) } else { home.clone() }, &b"/"[..], rest].concat())
             }
-            _ => outside::to_local_path(&normalize(text)).into_owned(),
+            _ => TaskPath::new(text).local_path(),
         };
         if !outside::is_outside(&path) {
             return Cow::Borrowed(text);
@@ -76,7 +76,7 @@ impl ProjectDir {
             _ if path.starts_with(b"/") => {
                 let count = shared_count(&names, &project);
                 if project.len() - count > self.parent_count {
-                    return Cow::Owned(path);
+                    return Cow::Owned(path.to_vec());
                 }
                 (project.len() - count, &names[count..])
             }
@@ -92,8 +92,8 @@ impl ProjectDir {
     }
 
     /// Returns the normalized local path of a declared path, without its anchor.
-    pub(crate) fn local_path(&self, text: &[u8]) -> Vec<u8> {
-        normalize(&self.relativize(&normalize(text), /* is_glob */ false))
+    pub(crate) fn local_path(&self, text: &[u8]) -> LocalPath {
+        LocalPath::new(self.relativize(&LocalPath::new(text), /* is_glob */ false))
     }
 }
 

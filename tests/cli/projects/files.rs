@@ -42,6 +42,35 @@ fn single_slot_preserves_task_order_regardless_of_input_size() {
 }
 
 #[test]
+fn glob_in_the_current_directory_is_found_before_the_tasks_start() {
+    let env = TestEnv::new();
+    env.write_cluster("[[host]]\nname = 'box'\ncommand = ['sh']\n");
+    env.write("top.txt", "t");
+    for glob in ["*.txt", "{//}/./*.txt"] {
+        let map =
+            |options: &str| env.run_sh(&format!("$titan map --cluster c.toml {options} -i '{glob}' cat ::: top.txt"));
+        assert_eq!(map("").assert_exit_code(0).stdout_text(), "t");
+        map("--dry-run").assert_exit_code(0).assert_stderr_contains("task 1: 1 file");
+    }
+}
+
+#[test]
+fn glob_may_have_wildcards_and_special_characters_before_its_anchor() {
+    let env = TestEnv::new();
+    env.write("a,b/x.txt", "");
+    env.write("runs/first/y.txt", "");
+    let output = env.run_sh("$titan map -i '{}/./*.txt' -i 'runs/*/./*.txt' -s ': {}; ls -A' ::: a,b");
+    assert_eq!(output.assert_exit_code(0).stdout_text(), "x.txt\ny.txt\n");
+}
+
+#[test]
+fn output_glob_may_have_a_character_class() {
+    let env = TestEnv::new();
+    env.run_sh("$titan map -o '[[:digit:]]' -s 'touch {} x' ::: 1").assert_exit_code(0);
+    assert!(env.path("1").exists() && !env.path("x").exists());
+}
+
+#[test]
 fn single_slot_preserves_job_order_regardless_of_inputs() {
     let env = env_with_input_files();
     let order_path = env.path("order");

@@ -53,6 +53,12 @@ fn summary_of_successful_batch_matches_schema() {
 }
 
 #[test]
+fn summary_spells_the_output_of_a_kernel_as_the_user_did() {
+    let output = TestEnv::new().run_titan("run mandelbrot --size 16x16 -o ./x.png --json");
+    assert_eq!(parse_validated(&output.assert_exit_code(0))["outputs"], json!(["./x.png"]));
+}
+
+#[test]
 fn summary_of_failed_batch_matches_schema() {
     let env = TestEnv::new();
     // Tasks 3 and 9 panic on every attempt, so each is retried once and then fails.

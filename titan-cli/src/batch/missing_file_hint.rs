@@ -58,11 +58,11 @@ fn outside_neighbor_hint(batch: &Batch, job: &Job, example: &FailureExample) -> 
     let path = local_paths.find(|path| batch.root.join(path_from_bytes(path)).exists())?;
     let files =
         command::task_files(job, &example.values, u64::from(example.task_index) + 1, /* runs_in_scratch */ true);
-    let own_inputs = listing::list(&batch.root, &files.unwrap_or_default().inputs).unwrap_or_default();
+    let own_inputs = listing::list(&batch.root, files.unwrap_or_default().inputs()).unwrap_or_default();
     let inputs = own_inputs.into_iter().chain(list_shared_inputs(batch, job, None).unwrap_or_default().files);
     let task_path = outside::to_task_path(&path);
     let advice = match batch.kind {
-        _ if inputs.into_iter().any(|input| input.task_path == *task_path) => {
+        _ if inputs.into_iter().any(|input| *input.task_path == *task_path) => {
             "its path is relative to the task directory, so resolve it with realpath before leaving that directory"
         }
         BatchKind::File(_) => "declare the file in 'inputs'",
@@ -140,7 +140,7 @@ fn path_hint(batch: &Batch, job: &Job, example: &FailureExample) -> Option<Strin
         command::task_files(job, &example.values, u64::from(example.task_index) + 1, /* runs_in_scratch */ true)
             .unwrap_or_default();
     let mut inputs = list_shared_inputs(batch, job, None).unwrap_or_default().files;
-    inputs.extend(listing::list(&batch.root, &task_files.inputs).unwrap_or_default());
+    inputs.extend(listing::list(&batch.root, task_files.inputs()).unwrap_or_default());
     let normalized_candidates = || candidates.iter().map(|path| path.trim_start_matches("./"));
 
     let uploaded_files =
@@ -161,7 +161,7 @@ fn path_hint(batch: &Batch, job: &Job, example: &FailureExample) -> Option<Strin
     // Otherwise, the task may have tried to write an output into a directory that exists only locally.
     let output_dirs: Vec<Vec<u8>> = task_files.outputs.iter().map(|output| output.pattern.base_dir()).collect();
     let task_dir_paths =
-        with_parent_dirs(inputs.iter().map(|input| &input.task_path).chain(&output_dirs).map(Vec::as_slice));
+        with_parent_dirs(inputs.iter().map(|input| &input.task_path[..]).chain(output_dirs.iter().map(Vec::as_slice)));
     let is_output = |path: &&str| task_files.outputs.iter().any(|output| output.pattern.covers(path.as_bytes()));
     let mut output_parent_dirs =
         normalized_candidates().filter(is_output).filter_map(|path| Some(path.rsplit_once('/')?.0));
@@ -186,8 +186,8 @@ fn local_matches(root: &Path, path: &str) -> Vec<Vec<u8>> {
         return Vec::new();
     }
     let pattern = DeclaredInput::new(path.as_bytes(), /* is_glob */ true).ok();
-    let matches = pattern.and_then(|pattern| listing::list(root, &[pattern]).ok()).unwrap_or_default();
-    matches.into_iter().map(|input| input.task_path).collect()
+    let matches = pattern.and_then(|pattern| listing::list(root, [&pattern]).ok()).unwrap_or_default();
+    matches.into_iter().map(|input| input.task_path.into()).collect()
 }
 
 /// Returns a set of the given paths and all their ancestor directories.

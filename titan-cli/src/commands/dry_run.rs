@@ -21,7 +21,6 @@ use titan_project::files::{TaskFiles, listing};
 use titan_project::snapshot::list_shared_inputs;
 use titan_proto::files::outside;
 use titan_spec::batch::{Batch, Job};
-use titan_spec::paths::DeclaredInput;
 
 use crate::exit::CliError;
 use crate::stdio::{print, print_stderr};
@@ -125,11 +124,11 @@ pub(super) fn print_task(command_line: &[u8], files: &TaskFiles) -> Result<(), C
 /// Prints the number and total size of a task's input files.
 ///
 /// Errors are ignored if the task has dependencies, because those may create input files that do not exist yet.
-pub(super) fn print_input_summary(label: &str, root: &Path, inputs: &[DeclaredInput], has_dependencies: bool) {
-    if inputs.is_empty() {
+pub(super) fn print_input_summary(label: &str, root: &Path, files: &TaskFiles, has_dependencies: bool) {
+    if files.inputs().next().is_none() {
         return;
     }
-    match listing::list(root, inputs) {
+    match listing::list(root, files.inputs()) {
         Ok(files) => {
             let (file_count, total_bytes) = listing::count_files_and_bytes(&files);
             print_stderr(&format!("{label}: {}, {}", pluralize(file_count as u64, "file"), human_size(total_bytes)));

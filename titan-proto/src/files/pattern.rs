@@ -1,10 +1,111 @@
-//! The paths and globs that declare the outputs of a task.
+//! Paths and globs that select files: on the user's machine, and among the outputs in a task directory.
+
+use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use super::{outside, parent_dirs};
+use super::{LocalPath, outside, parent_dirs};
 
-/// A path or glob that declares outputs of a task. A matching directory includes all of its contents.
+/// The character classes of POSIX, and their ranges.
+const CHARACTER_CLASSES: [(&str, &str); 7] = [
+    ("[:alnum:]", "0-9A-Za-z"),
+    ("[:alpha:]", "A-Za-z"),
+    ("[:digit:]", "0-9"),
+    ("[:lower:]", "a-z"),
+    ("[:space:]", " \t-\r"),
+    ("[:upper:]", "A-Z"),
+    ("[:xdigit:]", "0-9A-Fa-f"),
+];
+
+/// A path or glob for files on the user's machine. It is normalized as a [`LocalPath`] is.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub enum LocalPattern {
+    /// One file or directory.
+    Literal(LocalPath),
+    /// A glob, in which a backslash escapes the next character.
+    Glob(Arc<[u8]>),
+}
+
+impl LocalPattern {
+    /// Normalizes a path, or a glob if `is_glob` is true.
+    pub fn new(text: &[u8], is_glob: bool) -> Self {
+        let path = LocalPath::new(text);
+        if is_glob { Self::Glob(path[..].into()) } else { Self::Literal(path) }
+    }
+
+    /// Parses a glob. One without wildcards becomes the path that it matches.
+    pub fn from_glob(glob: &[u8]) -> Self {
+        if has_glob(glob) { Self::new(glob, true) } else { Self::Literal(LocalPath::new(unescape_glob(glob))) }
+    }
+
+    /// Returns the pattern as a glob, in which the special characters of a literal path are escaped.
+    pub fn to_glob(&self) -> Vec<u8> {
+        match self {
+            Self::Literal(path) => escape_glob(path),
+            Self::Glob(glob) => glob.to_vec(),
+        }
+    }
+
+    /// Returns the path or the glob.
+    pub fn text(&self) -> &[u8] {
+        match self {
+            Self::Literal(path) => path,
+            Self::Glob(glob) => glob,
+        }
+    }
+
+    /// Returns the path, unless the pattern is a glob.
+    pub fn as_literal(&self) -> Option<&LocalPath> {
+        if let Self::Literal(path) = self { Some(path) } else { None }
+    }
+
+    /// Returns true for [`Self::Glob`].
+    pub fn is_glob(&self) -> bool {
+        matches!(self, Self::Glob(_))
+    }
+
+    /// Returns the text that every matching path starts with.
+    pub fn literal_prefix(&self) -> &[u8] {
+        literal_prefix(self.text(), self.is_glob())
+    }
+
+    /// Returns the deepest directory that contains all matches, and the pattern below it.
+    pub fn split_at_base_dir(&self) -> (LocalPath, Self) {
+        let (text, is_glob) = (self.text(), self.is_glob());
+        let literal_dirs = parent_dirs(text).take_while(|dir| !is_glob || !has_glob(dir));
+        let (dir, rest) = text.split_at(literal_dirs.last().map_or(0, |dir| dir.len() + 1));
+        (LocalPath::new(if is_glob { unescape_glob(dir) } else { dir.to_vec() }), Self::new(rest, is_glob))
+    }
+
+    /// Returns true if a shell would expand the pattern to `path`. A hidden name matches only if the pattern spells out
+    /// its leading dot: `d/*` does not match `d/.env`, but `d/.*` does.
+    pub fn expands_to(&self, path: &[u8]) -> bool {
+        let count_hidden = |path: &[u8]| path.split(|byte| *byte == b'/').filter(|name| name.starts_with(b".")).count();
+        match self {
+            Self::Literal(literal) => **literal == *path,
+            Self::Glob(glob) => glob_matches(glob, path) && count_hidden(path) <= count_hidden(glob),
+        }
+    }
+
+    /// Decides whether an input with this pattern includes `path`. If so, returns the match: `path` itself, or the
+    /// outermost directory around it that the pattern [expands to](Self::expands_to).
+    pub fn find_match<'p>(&self, path: &'p [u8]) -> Option<&'p [u8]> {
+        match self {
+            Self::Literal(literal) => literal.encloses(path).then(|| &path[..literal.len()]),
+            Self::Glob(_) => parent_dirs(path).chain([path]).find(|ancestor| self.expands_to(ancestor)),
+        }
+    }
+
+    /// Returns true if an output with this pattern includes `path`. The wildcards of an output match hidden names too.
+    pub fn covers_output(&self, path: &[u8]) -> bool {
+        match self {
+            Self::Literal(literal) => literal.encloses(path),
+            Self::Glob(glob) => parent_dirs(path).chain([path]).any(|ancestor| glob_matches(glob, ancestor)),
+        }
+    }
+}
+
+/// A path or glob that declares outputs in a task directory. A matching directory includes all of its contents.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OutputPattern {
     /// The path or glob. In a glob, a backslash escapes the next character.
@@ -29,14 +130,13 @@ impl OutputPattern {
         if outside::is_mirrored(path) && !outside::is_mirrored(&self.text) {
             return false;
         }
-        if self.is_glob { fast_glob::glob_match(&self.text, path) } else { self.text == path }
+        if self.is_glob { glob_matches(&self.text, path) } else { self.text == path }
     }
 
     /// Returns the text before the first glob metacharacter. Every path that the pattern covers starts with this
     /// prefix.
     pub fn literal_prefix(&self) -> &[u8] {
-        let is_special = |byte: &u8| self.is_glob && b"*?[{!\\".contains(byte);
-        self.text.split(is_special).next().unwrap_or_default()
+        literal_prefix(&self.text, self.is_glob)
     }
 
     /// Returns the deepest directory that contains all matches.
@@ -49,6 +149,20 @@ impl OutputPattern {
         let dir = literal_components.copied().collect::<Vec<_>>().join(&b'/');
         if self.is_glob { unescape_glob(&dir) } else { dir }
     }
+}
+
+fn literal_prefix(text: &[u8], is_glob: bool) -> &[u8] {
+    text.split(|byte| is_glob && b"*?[{!\\".contains(byte)).next().unwrap_or_default()
+}
+
+/// Returns true if a glob matches all of `path`. The glob may have classes such as `[[:digit:]]`.
+pub fn glob_matches(glob: &[u8], path: &[u8]) -> bool {
+    let has_class = glob.windows(2).any(|pair| pair == b"[:");
+    if has_class && let Ok(text) = str::from_utf8(glob) {
+        let text = CHARACTER_CLASSES.iter().fold(text.to_owned(), |text, (class, ranges)| text.replace(class, ranges));
+        return fast_glob::glob_match(text, path);
+    }
+    fast_glob::glob_match(glob, path)
 }
 
 /// Returns true if the pattern contains an unescaped wildcard.

@@ -17,10 +17,9 @@ use titan_config::paths::resolve_path;
 use titan_engine::tasks::command::task_files;
 use titan_manager::TaskLifecycle;
 use titan_manager::journal::{CommittedContent, CommittedFile, OutputNoteKind, RecoveredState};
-use titan_proto::files::OutputPattern;
 use titan_proto::id::{JobId, TaskId};
 use titan_raft::Raft;
-use titan_spec::batch::{Batch, Job, JobValues, TaskArray};
+use titan_spec::batch::{Batch, Job, JobValues, Read, TaskArray};
 use titan_spec::paths::path_from_bytes;
 use titan_store::view;
 use tokio::time::{Instant, sleep};
@@ -127,18 +126,13 @@ impl UsedFiles {
             let number = u64::from(rows.position(index)) + 1;
             // A task with an invalid path fails without using any file.
             let files = task_files(job, &rows.values(index), number, job.has_files()).unwrap_or_default();
-            for input in job.shared_inputs.iter().chain(&files.inputs) {
-                let pattern = OutputPattern { text: input.local_path.clone(), is_glob: input.is_glob };
+            for pattern in files.reads.iter().filter_map(Read::pattern) {
                 self.prefixes.insert(absolute(batch, pattern.literal_prefix()));
-            }
-            if let Some(chunk) = files.chunk {
-                self.prefixes.insert(absolute(batch, &chunk.path.into_os_string().into_vec()));
             }
             // Whether an output conflicts depends on the file that is already at its path.
             if is_unpacked {
                 for output in &files.outputs {
-                    let prefix = output.local_path(output.pattern.literal_prefix());
-                    self.prefixes.insert(absolute(batch, &prefix.into_os_string().into_vec()));
+                    self.prefixes.insert(absolute(batch, output.local_pattern().literal_prefix()));
                 }
             }
         }
@@ -197,7 +191,7 @@ impl WorkFileRemover {
 
     fn remove_files(&self, job: JobId) {
         for file in files_of(&self.state, job) {
-            let path = resolve_path(&self.batch.root, path_from_bytes(&file.path));
+            let path = resolve_path(&self.batch.root, &file.path);
             // An uploaded file is a hard link into the base directory, so removing it would free nothing.
             let is_only_copy = fs::symlink_metadata(&path).is_ok_and(|metadata| metadata.nlink() == 1);
             if is_only_copy && matches!(file.content, CommittedContent::File(_) | CommittedContent::UnchangedInput(_)) {

@@ -26,7 +26,8 @@ impl OutputLocations {
         let stdin_sources: BTreeSet<JobId> =
             stdin_readers.flat_map(|job| &job.dependencies).map(|dependency| dependency.job).collect();
         let mut consumed_jobs = batch.jobs_with_consumed_outputs();
-        consumed_jobs.retain(|job| stdin_sources.contains(job) || committed_outputs.lock().has_file_consumers(*job));
+        consumed_jobs
+            .retain(|job| stdin_sources.contains(job) || committed_outputs.lock().order.has_file_consumers(*job));
         Self { committed_outputs, consumed_jobs, hosts_by_blob: BTreeMap::new() }
     }
 

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use titan_manager::ManagerEvent;
 use titan_manager::journal::{JournalEntry, RecoveredState};
+use titan_project::files::TaskFiles;
 use titan_project::files::listing;
 use titan_project::files::listing::InputFileKind;
 use titan_proto::files::BlobId;
@@ -12,7 +13,6 @@ use titan_proto::hash::BlobHasher;
 use titan_proto::id::{AttemptId, JobId};
 use titan_spec::batch::update::ServiceUpdate;
 use titan_spec::batch::{Batch, Job, JobValues};
-use titan_spec::paths::DeclaredInput;
 use titan_store::dir::BatchDir;
 use titan_store::request::{BatchResponse, Refusal};
 
@@ -65,10 +65,9 @@ impl<'a> ServiceVersions<'a> {
 fn hash_input_files(batch: &Batch, service: &Job, job_tasks: &dyn JobTasks) -> BlobId {
     let replica_count =
         if let JobValues::Array(replica_array) = &service.values { replica_array.count() as u32 } else { 0 };
-    let files = (0..replica_count).filter_map(|index| job_tasks.files(index).ok());
-    let inputs: Vec<DeclaredInput> = files.flat_map(|files| files.inputs).collect();
+    let files: Vec<TaskFiles> = (0..replica_count).filter_map(|index| job_tasks.files(index).ok()).collect();
     let mut hasher = BlobHasher::default();
-    for file in listing::list(&batch.root, &inputs).unwrap_or_default() {
+    for file in listing::list(&batch.root, files.iter().flat_map(TaskFiles::inputs)).unwrap_or_default() {
         hasher.update([&file.task_path[..], b"\0"].concat());
         match file.kind {
             InputFileKind::File { stamp } => {

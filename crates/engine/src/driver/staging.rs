@@ -3,48 +3,37 @@
 //!
 //! Staging also completes a task's signature, by which results are reused across batches.
 
-mod inputs;
 mod read_queue;
 
 use std::collections::BTreeMap;
 use std::future;
-use std::path::PathBuf;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use titan_manager::WorkerId;
-use titan_project::environment::{EnvironmentHashes, JobEnvironments};
 use titan_project::files::check::OutputCheck;
-use titan_project::files::chunk::SplitCache;
-use titan_project::files::contents::{InputHasher, InputListing};
-use titan_project::files::named::NamedFileWatch;
-use titan_project::files::omitted::OmittedOutputs;
-use titan_project::files::provenance::ProvenanceCheck;
-use titan_project::files::{InputError, SharedVersionIndex, TaskFiles};
+use titan_project::files::contents::InputHasher;
+use titan_project::files::{SharedVersionIndex, TaskFiles};
+use titan_project::reads::ProjectScope;
 use titan_project::reuse::TaskSignature;
-use titan_project::snapshot::InputSnapshot;
+use titan_project::staging::{Attempt, FileSet, InputStager};
 use titan_proto::command::CommandTask;
-use titan_proto::files::FileSetId;
-use titan_proto::id::{AttemptId, JobId, TaskId};
+use titan_proto::id::{AttemptId, TaskId};
 use titan_proto::message::{TaskPayload, ToAgent};
-use titan_spec::batch::deferred::DeferredArray;
-use titan_spec::batch::{Batch, BatchKind};
+use titan_spec::batch::Batch;
 use titan_spec::paths::DeclaredOutput;
 use titan_store::checkpoints::Checkpoints;
 use titan_store::dir::BatchDir;
-use titan_store::journal::{BatchJournal, RecoveryScope};
 use titan_system::boxed;
 use tokio::sync::{mpsc, oneshot};
 
 use crate::tasks::rows::{self, FanOutError, NewRows};
 use crate::tasks::{JobTasks, TaskError};
-pub(crate) use inputs::InputCaveats;
 use read_queue::ReadQueue;
-
-pub(crate) type SharedSnapshot = Result<Arc<InputSnapshot>, Arc<InputError>>;
 
 /// Tracks the attempts that are being staged.
 pub(crate) struct TaskStaging {
-    context: Arc<StagingContext>,
+    stager: Arc<InputStager>,
+    checkpoints: Checkpoints,
     /// Whether the user sees each line of output at once.
     pub(crate) is_line_buffered: bool,
     reads: ReadQueue,
@@ -56,33 +45,6 @@ pub(crate) struct TaskStaging {
     /// For each worker, a channel that closes once its latest ordered attempt is staged. An attempt is *ordered* if it
     /// must not overtake the worker's earlier ordered attempts, so the next one waits on this channel.
     last_ordered_done: BTreeMap<WorkerId, oneshot::Receiver<()>>,
-}
-
-/// Everything that the inputs of tasks are read with.
-pub(crate) struct StagingContext {
-    project_root: PathBuf,
-    batch_dir: PathBuf,
-    /// The snapshot of the inputs that all tasks of a job share, or the error from opening it.
-    snapshot: SharedSnapshot,
-    /// Whether the snapshot refers directly to files in the project, which outputs may replace.
-    references_project_files: bool,
-    environment_hashes: BTreeMap<JobId, EnvironmentHashes>,
-    checkpoints: Checkpoints,
-    pub(crate) hasher: InputHasher,
-    /// `None` unless the batch comes from a batch file, and this is the machine that has its project.
-    named_files: Option<Arc<NamedFileWatch>>,
-    /// Caches the chunk boundaries of input files that are split among tasks.
-    split_cache: SplitCache,
-    /// The versions of the output files that tasks have committed so far.
-    pub(crate) committed_outputs: SharedVersionIndex,
-    omitted_outputs: OmittedOutputs,
-    journal: BatchJournal,
-    /// Whether the project is the copy that the leader of a detached batch has.
-    is_leader: bool,
-    /// `None` unless the batch comes from a batch file.
-    provenance: Option<ProvenanceCheck>,
-    /// Cached listings of the inputs that all tasks of a job share, keyed by the job and by whether the agent is local.
-    shared_listings: Mutex<BTreeMap<(JobId, bool), Arc<InputListing>>>,
 }
 
 /// An attempt to stage.
@@ -112,13 +74,13 @@ pub(crate) struct StagedAttempt {
 #[derive(Debug)]
 pub(crate) struct PreparedStart {
     pub message: ToAgent,
-    pub file_sets: Vec<(FileSetId, Arc<InputListing>)>,
+    pub file_sets: Vec<FileSet>,
     /// Validates the output files that the worker returns.
     pub output_check: Option<OutputCheck>,
 }
 
 impl StagingRequest {
-    fn into_start(self, files: &TaskFiles, file_sets: Vec<(FileSetId, Arc<InputListing>)>) -> Box<PreparedStart> {
+    fn into_start(self, files: &TaskFiles, file_sets: Vec<FileSet>) -> Box<PreparedStart> {
         let Self { attempt, task, attempt_count, mut command, .. } = self;
         command.inputs = file_sets.iter().map(|(set_id, _)| *set_id).collect();
         command.outputs = files.outputs.iter().map(|output| output.pattern.clone()).collect();
@@ -129,59 +91,12 @@ impl StagingRequest {
     }
 }
 
-impl StagingContext {
-    /// `committed_outputs` is shared with the code that commits output files.
-    pub(crate) fn new(
-        batch: &Batch,
-        directory: &BatchDir,
-        snapshot: SharedSnapshot,
-        environments: &JobEnvironments,
-        committed_outputs: SharedVersionIndex,
-        hasher: InputHasher,
-        named_files: Option<Arc<NamedFileWatch>>,
-    ) -> Self {
-        Self {
-            environment_hashes: environments.hashes(batch, directory.path()),
-            project_root: batch.root.clone(),
-            is_leader: directory.journal().recovery_scope() != RecoveryScope::SameMachine,
-            provenance: matches!(batch.kind, BatchKind::File(_))
-                .then(|| ProvenanceCheck::new(batch, committed_outputs.clone())),
-            omitted_outputs: OmittedOutputs::new(batch, committed_outputs.clone()),
-            hasher,
-            named_files,
-            split_cache: SplitCache::default(),
-            batch_dir: directory.path().to_owned(),
-            references_project_files: snapshot
-                .as_ref()
-                .is_ok_and(|snapshot| snapshot.uncopied_files().next().is_some()),
-            snapshot,
-            checkpoints: Checkpoints::new(directory.path()),
-            committed_outputs,
-            journal: directory.journal().clone(),
-            shared_listings: Mutex::default(),
-        }
-    }
-
-    /// Reads the rows of a job that fans out, using blocking I/O.
-    pub(crate) fn read_rows(&self, array: &DeferredArray) -> Result<NewRows, FanOutError> {
-        rows::read(array, &self.committed_outputs, &self.project_root, &self.hasher.for_task())
-    }
-
-    /// Returns a task's signature without the files that it reads.
-    pub(crate) fn definition(&self, task: TaskId, tasks: &dyn JobTasks) -> Option<TaskSignature> {
-        let mut signature = tasks.signature(task.index)?;
-        if let Some(hashes) = self.environment_hashes.get(&task.job) {
-            signature.add_environment(*hashes);
-        }
-        Some(signature)
-    }
-}
-
 impl TaskStaging {
-    pub(crate) fn new(context: StagingContext, batch: &Batch, directory: &BatchDir) -> Self {
+    pub(crate) fn new(stager: InputStager, batch: &Batch, directory: &BatchDir) -> Self {
         let (staged_tx, staged_rx) = mpsc::unbounded_channel();
         Self {
-            context: Arc::new(context),
+            stager: Arc::new(stager),
+            checkpoints: Checkpoints::new(directory.path()),
             is_line_buffered: batch.output.mode.is_live(),
             reads: ReadQueue::new(Arc::clone(directory.system()), titan_platform::machine::cores().max(1)),
             pending: BTreeMap::new(),
@@ -195,18 +110,17 @@ impl TaskStaging {
     /// to wait for. Otherwise [`TaskStaging::next`] returns it later.
     pub(crate) fn stage(&mut self, request: StagingRequest, tasks: &dyn JobTasks) -> Option<StagedAttempt> {
         let StagingRequest { worker, has_single_slot, attempt, task, .. } = request;
-        let mut signature = self.context.definition(task, tasks);
+        let mut signature =
+            tasks.signature(task.index).map(|signature| self.stager.with_environment(task.job, signature));
         let to_staged =
             move |signature, prepared_start| StagedAttempt { worker, attempt, task, signature, prepared_start };
         let files = match tasks.files(task.index).and_then(|files| self.check_collisions(files)) {
             Ok(files) => files,
             Err(error) => return Some(to_staged(signature, Err(error))),
         };
-        let mut sources = self.context.sources(task, tasks, files);
-        sources.checkpoint_archive =
-            request.command.checkpoint.as_ref().and_then(|_| self.context.checkpoints.find(task));
-        if !sources.needs_listing() && sources.named_paths.local.is_empty() {
-            let staged = to_staged(signature, Ok(request.into_start(&sources.files, Vec::new())));
+        let checkpoint_archive = request.command.checkpoint.as_ref().and_then(|_| self.checkpoints.find(task));
+        if checkpoint_archive.is_none() && !self.stager.has_work(&files) {
+            let staged = to_staged(signature, Ok(request.into_start(&files, Vec::new())));
             let must_wait = has_single_slot && self.pending.values().any(|pending_worker| *pending_worker == worker);
             if !must_wait {
                 return Some(staged);
@@ -214,13 +128,18 @@ impl TaskStaging {
             self.spawn(attempt, worker, /* is_ordered */ true, future::ready(staged));
             return None;
         }
-        let context = Arc::clone(&self.context);
-        let is_row_read_on_leader = context.is_leader && tasks.deferred_array().is_some();
-        let is_ordered = has_single_slot || !sources.has_inputs() || sources.files.chunk.is_some();
+        let stager = Arc::clone(&self.stager);
+        let is_row_read_on_leader =
+            matches!(stager.scope(), ProjectScope::UploadedCopy) && tasks.deferred_array().is_some();
+        let receives_files = files.receives_files() || checkpoint_archive.is_some();
+        let is_ordered = has_single_slot || !receives_files || files.chunk().is_some();
         let read = self.reads.run(move || {
-            let prepared_start = match context.prepare(request, sources, signature.as_mut()) {
-                Err(TaskError::Input(error)) if is_row_read_on_leader => Err(error.on_leader().into()),
-                result => result,
+            let attempt =
+                Attempt { id: attempt, count: request.attempt_count, is_local: request.is_local, checkpoint_archive };
+            let prepared_start = match stager.stage(task, &files, &attempt, signature.as_mut()) {
+                Ok(file_sets) => Ok(request.into_start(&files, file_sets)),
+                Err(error) if is_row_read_on_leader => Err(error.on_leader().into()),
+                Err(error) => Err(error.into()),
             };
             to_staged(signature, prepared_start)
         });
@@ -232,13 +151,13 @@ impl TaskStaging {
 
     /// Reads the rows of a job that fans out, on a blocking thread.
     pub(crate) fn read_rows(&self, tasks: Arc<dyn JobTasks>) -> oneshot::Receiver<Result<NewRows, FanOutError>> {
-        let context = Arc::clone(&self.context);
+        let stager = Arc::clone(&self.stager);
         self.reads
-            .run(move || context.read_rows(tasks.deferred_array().expect("only a deferred array has rows to read")))
+            .run(move || rows::read(tasks.deferred_array().expect("only a deferred array has rows to read"), &stager))
     }
 
     pub(crate) fn versions(&self) -> &SharedVersionIndex {
-        &self.context.committed_outputs
+        &self.stager.versions
     }
 
     /// Stages an attempt in the background. A worker's ordered attempts are staged concurrently, but are returned in
@@ -269,18 +188,18 @@ impl TaskStaging {
     fn check_collisions(&self, files: TaskFiles) -> Result<TaskFiles, TaskError> {
         let mut literal_paths =
             files.outputs.iter().filter(|output| !output.pattern.is_glob).map(DeclaredOutput::declared_path);
-        match literal_paths.find(|path| self.context.committed_outputs.lock().has_task_conflict_at(path)) {
-            Some(path) => Err(TaskError::ContestedOutput(path)),
+        match literal_paths.find(|path| self.stager.versions.lock().has_task_conflict_at(path)) {
+            Some(path) => Err(TaskError::ContestedOutput(path.as_path().to_owned())),
             None => Ok(files),
         }
     }
 
     pub(crate) fn hasher(&self) -> &InputHasher {
-        &self.context.hasher
+        &self.stager.hasher
     }
 
     pub(crate) fn checkpoints(&self) -> &Checkpoints {
-        &self.context.checkpoints
+        &self.checkpoints
     }
 
     /// Waits for the next attempt whose staging has finished.

@@ -7,9 +7,9 @@ use titan_manager::{HostId, ManagerConfig, ManagerEvent};
 use titan_project::commit::Committer;
 use titan_project::files::SharedVersionIndex;
 use titan_project::report::OutputReport;
+use titan_project::staging::InputStager;
 use titan_proto::id::{JobId, TaskId};
 use titan_spec::batch::{Batch, RunSpec};
-use titan_spec::paths::path_from_bytes;
 use titan_store::dir::BatchDir;
 use titan_store::journal::RecoveryScope;
 use titan_store::request::{RequestEnvelope, RequestSender};
@@ -25,7 +25,7 @@ use crate::driver::fan_out::RowReads;
 use crate::driver::follower::{DownloadEvent, JournalFollower};
 use crate::driver::output_locations::OutputLocations;
 use crate::driver::service_updates::ServiceVersions;
-use crate::driver::staging::{StagingContext, TaskStaging};
+use crate::driver::staging::TaskStaging;
 use crate::driver::{
     BatchDriver, BatchObserver, DriverInputs, DriverJobs, DriverSettings, HOST_EVENT_CAPACITY, RunReport,
 };
@@ -158,7 +158,7 @@ impl<'a> PreparedBatch<'a> {
         let job_tasks: Vec<_> = self.jobs.iter().map(|job| job.tasks.to_job_tasks()).collect();
         let service_versions = ServiceVersions::restore(self.batch, self.directory, &self.recovered, &job_tasks);
         let output_locations = OutputLocations::new(self.batch, committed_versions.clone());
-        let staging = TaskStaging::new(self.staging_context(committed_versions), self.batch, self.directory);
+        let staging = TaskStaging::new(self.input_stager(committed_versions), self.batch, self.directory);
         let checkpoints = staging.checkpoints().clone();
         let config = self.manager_config();
         let is_cancelled = self.recovered.is_cancel_requested;
@@ -196,17 +196,9 @@ impl<'a> PreparedBatch<'a> {
             .await)
     }
 
-    pub(super) fn staging_context(&self, versions: SharedVersionIndex) -> StagingContext {
+    pub(super) fn input_stager(&self, versions: SharedVersionIndex) -> InputStager {
         let (snapshot, hasher) = (self.snapshot.clone(), self.hasher.for_task());
-        StagingContext::new(
-            self.batch,
-            self.directory,
-            snapshot,
-            &self.environments,
-            versions,
-            hasher,
-            self.named_files.clone(),
-        )
+        InputStager::new(self.batch, self.directory, snapshot, &self.environments, versions, hasher, self.scope.clone())
     }
 
     /// Returns the maximum time that stopping the batch takes. Services stop one after another, after all other tasks.
@@ -255,7 +247,7 @@ fn commit_and_report_outputs(
                     } else {
                         committer.publish(task, &commit);
                     }
-                    commit.files.iter().map(|file| path_from_bytes(&file.path).to_owned()).collect()
+                    commit.files.iter().map(|file| kernel_outputs.display_path(&file.path)).collect()
                 });
             report.output_finish_time += started_at.elapsed();
         }

@@ -35,10 +35,12 @@ use titan_launch::{DirectTransport, Transport};
 use titan_manager::journal::{BootId, JobDisplayInfo, JournalEntry, RecoveredState};
 use titan_project::environment::{InstallReporter, JobEnvironments};
 use titan_project::files::contents::InputHasher;
-use titan_project::files::named::NamedFileWatch;
+use titan_project::reads::ProjectScope;
+use titan_project::reads::named::NamedFileWatch;
 use titan_project::reuse::ReuseCache;
 use titan_project::reuse::record::Record;
 use titan_project::snapshot::InputSnapshot;
+use titan_project::staging::SharedSnapshot;
 use titan_proto::files::BlobId;
 use titan_proto::id::{Epoch, JobId};
 use titan_spec::batch::{Batch, BatchKind, Job, JobValues, TaskArray};
@@ -49,7 +51,6 @@ use titan_store::versions::VersionStore;
 use titan_system::now_ms;
 
 use crate::driver::RunReport;
-use crate::driver::staging::SharedSnapshot;
 use crate::tasks::feed::ValueFeedSource;
 use crate::tasks::parts::PartReceiver;
 use crate::tasks::spec::PreparedJob;
@@ -119,7 +120,7 @@ pub struct PreparedBatch<'a> {
     snapshot: SharedSnapshot,
     environments: JobEnvironments,
     hasher: InputHasher,
-    named_files: Option<Arc<NamedFileWatch>>,
+    scope: ProjectScope,
     reuse: ReuseCache,
     /// The jobs whose temporary outputs a download leaves on the hosts.
     skipped_jobs: BTreeSet<JobId>,
@@ -229,10 +230,14 @@ impl<'a> PreparedBatch<'a> {
         for (path, blob) in &options.input_hashes {
             hasher.add_known_hash(path, *blob);
         }
-        let is_leader = directory.journal().recovery_scope() != RecoveryScope::SameMachine;
-        let named_files = (matches!(batch.kind, BatchKind::File(_)) && !is_leader).then(|| {
-            Arc::new(NamedFileWatch::new(&batch.root, hasher.for_task(), directory.to_stored().key().started_at_ms))
-        });
+        let scope = match (&batch.kind, directory.journal().recovery_scope()) {
+            (BatchKind::File(_), RecoveryScope::SameMachine) => {
+                let started_at_ms = directory.to_stored().key().started_at_ms;
+                ProjectScope::BatchFile(Arc::new(NamedFileWatch::new(&batch.root, hasher.for_task(), started_at_ms)))
+            }
+            (BatchKind::File(_), _) => ProjectScope::UploadedCopy,
+            _ => ProjectScope::Commands,
+        };
         Ok(Self {
             batch,
             directory,
@@ -246,7 +251,7 @@ impl<'a> PreparedBatch<'a> {
             snapshot: Ok(Arc::default()),
             environments: JobEnvironments::default(),
             hasher,
-            named_files,
+            scope,
             reuse: ReuseCache::default(),
             skipped_jobs: BTreeSet::new(),
             has_started_epoch: false,

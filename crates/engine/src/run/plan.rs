@@ -19,13 +19,13 @@ use std::sync::Arc;
 use titan_config::Error;
 use titan_config::text::pluralize;
 use titan_config::values::combine::ValueRow;
+use titan_project::reads::InputCaveats;
 use titan_project::reuse::{RerunReason, Reuse};
 use titan_proto::id::{JobId, TaskId};
 use titan_spec::batch::BatchKind;
 use tokio::sync::oneshot;
 
 use super::PreparedBatch;
-use crate::driver::staging::InputCaveats;
 use pass::{NeededTasks, Pass, PassOutcome};
 
 /// After this many passes, every task with absent outputs runs if a task that may run needs any output of its job.

@@ -163,7 +163,7 @@ impl PreparedBatch<'_> {
             recovered: &self.recovered,
             keeps_order: self.batch.output.mode.keeps_order(),
             reuse: self.reuse.clone(),
-            named_files: self.named_files.clone(),
+            scope: self.scope.clone(),
             skipped_jobs: &self.skipped_jobs,
             committer: Arc::clone(committer),
         }

@@ -10,10 +10,10 @@ use titan_manager::TaskLifecycle;
 use titan_manager::journal::{CommittedContent, JournalEntry, OutputNote, OutputNoteKind};
 use titan_project::commit::Committer;
 use titan_project::files::{SharedVersionIndex, TaskFiles};
+use titan_project::reads::inherited::{producers_of_absent_files, producers_of_undeclared_files};
 use titan_project::reuse::record::Record;
 use titan_proto::id::{JobId, TaskId};
 use titan_spec::batch::Batch;
-use titan_spec::paths::path_from_bytes;
 use titan_store::dir::BatchDir;
 use titan_store::history::BatchHistory;
 use titan_store::journal::RecoveryScope;
@@ -57,8 +57,8 @@ pub(super) fn absent_inputs(task: TaskId, tasks: &dyn JobTasks, versions: &Share
     if !versions.lock().has_absent_outputs() {
         return BTreeSet::new();
     }
-    let (files, named_paths) = (tasks.files(task.index).unwrap_or_default(), tasks.named_paths(task.index));
-    versions.lock().producers_of_absent_inputs(task, &files, &named_paths)
+    let files = tasks.files(task.index).unwrap_or_default();
+    producers_of_absent_files(task, &files.reads, &versions.lock())
 }
 
 /// Like [`absent_inputs`], for all tasks of a job whose rows are unknown.
@@ -88,9 +88,9 @@ impl PreparedBatch<'_> {
             for (path, version) in versions.lock().versions_of_job(job) {
                 let is_missing = matches!(version.content, CommittedContent::File(_))
                     && version.is_in_project()
-                    && !self.batch.root.join(path_from_bytes(version.committed_path(path))).exists();
+                    && !self.batch.root.join(version.committed_path(path)).exists();
                 if is_missing {
-                    notes.push(OutputNote { task: version.task, path: path.to_vec(), kind: OutputNoteKind::Absent });
+                    notes.push(OutputNote { task: version.task, path: path.clone(), kind: OutputNoteKind::Absent });
                 }
             }
         }
@@ -171,9 +171,17 @@ impl<'a> TemporaryOutputs<'a> {
         // No file may be removed before the completion of its consumers is durable.
         directory.journal().commit().await.ok()?;
         let history = BatchHistory::read(directory.path()).ok()?;
-        let unfinished = history.tasks().filter(|task| task.state != TaskLifecycle::Completed);
-        let unfinished: BTreeSet<JobId> = unfinished.map(|task| task.task.job).collect();
-        consumed_jobs.retain(|job| consumers.of(*job).all(|consumer| !unfinished.contains(&consumer)));
+        let unfinished = || history.tasks().filter(|task| task.state != TaskLifecycle::Completed).map(|task| task.task);
+        let unfinished_jobs: BTreeSet<JobId> = unfinished().map(|task| task.job).collect();
+        consumed_jobs.retain(|job| consumers.of(*job).all(|consumer| !unfinished_jobs.contains(&consumer)));
+        for task in unfinished() {
+            if consumed_jobs.is_empty() {
+                break;
+            }
+            let files = job_tasks[task.job.0 as usize].files(task.index).unwrap_or_default();
+            let read_jobs = producers_of_undeclared_files(task, &files.reads, &committer.versions.lock());
+            consumed_jobs.retain(|job| !read_jobs.contains(job));
+        }
         // A symlink that stays must not dangle. It points to the outputs of an earlier job.
         for job in (0..batch.jobs.len() as u32).rev().map(JobId) {
             if !consumed_jobs.contains(&job) {

@@ -14,11 +14,11 @@ use titan_fs::{create_private_dir_all, sync, write_private_file};
 use titan_manager::journal::{CommittedFile, JournalEntry, OutputNoteKind, RecoveredState};
 use titan_manager::{TaskLifecycle, TaskOutcome};
 use titan_project::commit::{CommitOutcome, Committer};
-use titan_project::files::named::NamedFileWatch;
+use titan_project::reads::ProjectScope;
 use titan_project::reuse::ReuseCache;
+use titan_proto::files::LocalPath;
 use titan_proto::id::{AttemptId, JobId, TaskId};
 use titan_spec::batch::Batch;
-use titan_spec::paths::{path_from_bytes, path_to_bytes};
 use titan_store::dir::{BatchDir, UNDELIVERED_DIR};
 use titan_store::journal::BatchJournal;
 use titan_store::naming::TaskNaming;
@@ -46,7 +46,7 @@ pub(crate) struct SinkContext<'a> {
     pub(crate) has_pods: bool,
     /// Results of earlier batches that need not be computed again.
     pub(crate) reuse: ReuseCache,
-    pub(crate) named_files: Option<Arc<NamedFileWatch>>,
+    pub(crate) scope: ProjectScope,
     /// The jobs whose results lack the output files, which are temporary and stay on the hosts.
     pub(crate) skipped_jobs: &'a BTreeSet<JobId>,
     pub(crate) committer: Arc<Committer>,
@@ -83,7 +83,7 @@ pub(crate) struct CommandSink {
     pending_removals: VecDeque<PendingRemoval>,
     retryable_values: RetryableValues,
     reuse: ReuseCache,
-    named_files: Option<Arc<NamedFileWatch>>,
+    scope: ProjectScope,
     /// The saved copy of titan's piped stdin, if there is one. Tasks read their chunks from it.
     saved_pipe: Option<SavedPipe>,
 }
@@ -140,7 +140,7 @@ impl CommandSink {
             journal: context.directory.journal().clone(),
             pending_removals: VecDeque::new(),
             reuse: context.reuse.clone(),
-            named_files: context.named_files.clone(),
+            scope: context.scope.clone(),
             saved_pipe: context.directory.saved_pipe().cloned(),
         }
     }
@@ -186,7 +186,8 @@ impl CommandSink {
         let index = outcome.task.index;
         let host_name = outcome.host.map(|host| self.host_names[host.0 as usize].clone());
         let mut output_paths = self.committed_paths.remove(&index).unwrap_or_default();
-        output_paths.retain(|path| !self.committer.versions.lock().is_absent(outcome.task, path_to_bytes(path)));
+        output_paths
+            .retain(|path| !self.committer.versions.lock().is_absent(outcome.task, &LocalPath::from_path(path)));
         // Keep the values of a task that the user may retry. A task without a failure reason cannot be retried: it has
         // completed, or was cancelled with the whole batch.
         if outcome.reason.is_some() {
@@ -243,12 +244,12 @@ impl CommandSink {
 
     /// Journals which local files a task has seen, if it has run and its command names any.
     fn check_named_files(&self, task: TaskId) {
-        let Some(watch) = &self.named_files else { return };
+        let ProjectScope::BatchFile(watch) = &self.scope else { return };
         if self.reuse.is_reused(task) {
             return watch.forget(task);
         }
-        let patterns = self.tasks.named_paths(task.index).local;
-        if let Some(check) = watch.on_task_completed(task, &patterns, &self.committer.versions) {
+        let files = self.tasks.files(task.index).unwrap_or_default();
+        if let Some(check) = watch.on_task_completed(task, &files.reads, &self.committer.versions) {
             self.journal.append([JournalEntry::NamedFilesChecked { task, check }], None);
         }
     }
@@ -256,7 +257,7 @@ impl CommandSink {
     /// Commits the files of a task. Also returns an error message if the task must fail because of an output collision.
     fn commit_stored_result(&self, task: TaskId) -> io::Result<(CommitOutcome, Option<String>)> {
         let mut result = self.spool.open(task)?.unwrap_or(StoredResult::InMemory(io::Cursor::default()));
-        let task_files = self.tasks.files(task.index).unwrap_or_default();
+        let task_files = self.tasks.declared_files(task.index).unwrap_or_default();
         let commit_outcome = self.committer.commit_command_result(task, &mut result, &task_files);
         if commit_outcome.is_err() {
             // The error of the commit is the one to report.
@@ -298,7 +299,7 @@ impl JobSink for CommandSink {
         }
         let (commit_outcome, collision_message) = match self.reuse.take_uncommitted_result(task) {
             Some(reused_result) => {
-                let task_files = self.tasks.files(task.index).unwrap_or_default();
+                let task_files = self.tasks.declared_files(task.index).unwrap_or_default();
                 (self.committer.commit_reused_result(task, &reused_result, &task_files)?, None)
             }
             None => self.commit_stored_result(task)?,
@@ -373,7 +374,7 @@ impl JobSink for CommandSink {
 /// Returns the paths of regular files and symlinks, omitting directories.
 fn file_paths(files: &[CommittedFile]) -> Vec<PathBuf> {
     let non_directories = files.iter().filter(|file| file.content.blob().is_some());
-    non_directories.map(|file| path_from_bytes(&file.path).to_owned()).collect()
+    non_directories.map(|file| file.path.as_path().to_owned()).collect()
 }
 
 #[cfg(test)]
@@ -431,7 +432,7 @@ mod tests {
             batch: &Batch::default(),
             has_pods: false,
             reuse: ReuseCache::default(),
-            named_files: None,
+            scope: ProjectScope::Commands,
             skipped_jobs: &BTreeSet::new(),
             committer: Arc::new(Committer::new(ProjectContext::default(), SharedVersionIndex::default(), &directory)),
         };

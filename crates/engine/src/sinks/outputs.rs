@@ -15,7 +15,7 @@ use titan_manager::journal::{CommittedContent, OutputCaveat, OutputNoteKind};
 use titan_platform::sync::lock;
 use titan_project::commit::{ChangeSet, OutputDeclaration, StagedFile, follow_symlink};
 use titan_project::files::contents::content_at;
-use titan_proto::files::escape_glob;
+use titan_proto::files::{LocalPath, escape_glob};
 use titan_proto::hash::BlobHasher;
 use titan_spec::batch::job::OutputTarget;
 use titan_spec::paths::path_to_bytes;
@@ -98,7 +98,7 @@ impl KernelOutputs {
             let declaration = OutputDeclaration::ByName;
             changes.staged_files.push(StagedFile {
                 temp_path,
-                local_path: display_path,
+                local_path: LocalPath::from_path(&display_path),
                 destination,
                 prefix_len,
                 content,
@@ -108,11 +108,21 @@ impl KernelOutputs {
         // An output directory may also contain files that this run did not write, so record a caveat for it.
         for target in self.targets.values() {
             if let OutputTarget::Directory(dir) = target {
-                let pattern = escape_glob(path_to_bytes(dir.components().as_path()));
+                let pattern = LocalPath::new(escape_glob(path_to_bytes(dir)));
                 changes.notes.push((pattern, OutputNoteKind::Caveat(OutputCaveat::MayMatchOldFiles)));
             }
         }
         Ok(changes)
+    }
+
+    /// Returns the path of a committed file as the user has spelled its target.
+    pub(crate) fn display_path(&self, path: &LocalPath) -> PathBuf {
+        for target in self.targets.values().filter_map(OutputTarget::path) {
+            if let Ok(rest) = path.as_path().strip_prefix(LocalPath::from_path(target)) {
+                return if rest.is_empty() { target.to_owned() } else { target.join(rest) };
+            }
+        }
+        path.as_path().to_owned()
     }
 
     /// Deletes the temporary files without committing them.

@@ -1,23 +1,21 @@
 //! The tasks of a command: arguments, environment and files, with each task's values substituted.
 
-use std::ffi::{OsStr, OsString};
+use std::ffi::OsStr;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
 
 use titan_config::values::split::InputChunk;
 use titan_project::files::TaskFiles;
-use titan_project::files::chunk::{ChunkPosition, TaskChunk};
-use titan_project::files::named::NamedPaths;
 use titan_project::reuse::TaskSignature;
 use titan_proto::command::{CheckpointConfig, CommandArg, CommandTask, Secret};
 use titan_proto::message::TaskPayload;
 use titan_spec::batch::command_line::command_line;
 use titan_spec::batch::deferred::DeferredArray;
+use titan_spec::batch::reads::{ChunkPosition, TaskChunk};
 use titan_spec::batch::translate::TaskCommand;
-use titan_spec::batch::{InputSpec, Job, JobValues, StdinSpec, TaskArray, Workdir};
+use titan_spec::batch::{Job, JobValues, Read, StdinSpec, TaskArray, Workdir};
 use titan_spec::paths::{DeclaredInput, DeclaredOutput};
-use titan_store::saved_pipe;
 
 use super::signature::Signer;
 use super::table::ValueTable;
@@ -112,11 +110,13 @@ impl CommandTasks {
 
     fn files_for_values(&self, values: &[Vec<u8>], number: u64) -> Result<TaskFiles, TaskError> {
         let mut files = task_files(&self.job, values, number, self.runs_in_scratch)?;
+        let path = &self.saved_stdin_path;
         if self.runs_in_scratch && self.job.stdin == StdinSpec::Saved {
-            files.inputs.push(DeclaredInput::from_any_path(self.saved_stdin_path.as_os_str().as_bytes())?);
-        }
-        if let (StdinSpec::PipeChunk, Some(chunk)) = (&self.job.stdin, &mut files.chunk) {
-            chunk.path.clone_from(&self.saved_stdin_path);
+            files.reads.push(Read::Input(DeclaredInput::from_any_path(path.as_os_str().as_bytes())?));
+        } else if self.job.stdin == StdinSpec::PipeChunk
+            && let Some(position) = InputChunk::from_values(values).map(ChunkPosition::RangeInPipedInput)
+        {
+            files.reads.push(Read::Chunk(TaskChunk { path: path.clone(), position }));
         }
         Ok(files)
     }
@@ -179,16 +179,20 @@ impl JobTasks for CommandTasks {
     }
 
     fn files(&self, index: u32) -> Result<TaskFiles, TaskError> {
+        let Some(values) = self.substitution_values(index) else { return Ok(TaskFiles::default()) };
+        let number = self.number(index);
+        let mut files = self.files_for_values(&values, number)?;
+        files.reads.extend(self.signer.iter().flat_map(|signer| signer.undeclared_reads(self, &values, number)));
+        Ok(files)
+    }
+
+    fn declared_files(&self, index: u32) -> Result<TaskFiles, TaskError> {
         self.substitution_values(index)
             .map_or(Ok(TaskFiles::default()), |values| self.files_for_values(&values, self.number(index)))
     }
 
     fn signature(&self, index: u32) -> Option<TaskSignature> {
         self.signer.as_ref()?.sign(self, index)
-    }
-
-    fn named_paths(&self, index: u32) -> NamedPaths {
-        self.signer.as_ref().map(|signer| signer.named_paths(self, index)).unwrap_or_default()
     }
 
     fn deferred_array(&self) -> Option<&DeferredArray> {
@@ -199,10 +203,6 @@ impl JobTasks for CommandTasks {
         if let TaskValues::Deferred(cell) = &self.values {
             cell.get_or_init(|| rows);
         }
-    }
-
-    fn has_shared_inputs(&self) -> bool {
-        self.job.has_shared_inputs()
     }
 
     fn values(&self, index: u32) -> Vec<Vec<u8>> {
@@ -234,77 +234,25 @@ impl JobTasks for CommandTasks {
     }
 }
 
-/// Returns the files of a task. The inputs that all tasks share are listed separately, and only if the job has
-/// dependencies. If the task runs in a scratch directory, its stdin file is an input too.
+/// Returns the files that a task declares. If it runs in a scratch directory, its stdin file is an input too.
 ///
 /// Fails if a value expands to an invalid path.
 pub fn task_files(job: &Job, values: &[Vec<u8>], number: u64, runs_in_scratch: bool) -> Result<TaskFiles, TaskError> {
-    let shared_inputs = if job.dependencies.is_empty() { Vec::new() } else { job.shared_inputs.clone() };
-    let mut files = TaskFiles { shared_inputs, is_synced: job.sync.is_some(), ..TaskFiles::default() };
     if let Some(checkpoint) = &job.checkpoint {
         checkpoint.expand_path(values, number)?;
     }
     job.check_row_paths(values, number)?;
     job.check_worker_line(values)?;
-    files.inputs.extend(job.embedded_inputs(values)?);
-    for input in &job.inputs {
-        match input {
-            InputSpec::JobOutputs(other_job) => files.input_jobs.push(*other_job),
-            InputSpec::PartnerOutputs { dependency_index } => files.input_joins.push(*dependency_index),
-            _ => {
-                let inputs = input.expand(values, number, &job.derived.project_dir)?;
-                if let JobValues::Deferred(array) = &job.values
-                    && array.was_unread_at_upload
-                    && input.source().is_some_and(|path| path.is_optional && !array.can_expand(path))
-                {
-                    files.unlisted_inputs.extend(inputs.iter().cloned());
-                }
-                files.inputs.extend(inputs);
-            }
-        }
-    }
-    if let StdinSpec::File(stdin) = &job.stdin {
-        if runs_in_scratch {
-            files.inputs.extend(job.stdin_input(values, number)?);
-        } else if job.workdir == Workdir::Auto {
-            files.stdin_in_project = Some(OsString::from_vec(stdin.expand_text(values, number)).into());
-        }
-    }
-    files.chunk = stdin_chunk(&job.stdin, values, number);
-    if files.chunk.is_none() && job.stdin.is_chunk() {
+    if job.stdin.is_chunk() && InputChunk::from_values(values).is_none() {
         return Err(TaskError::UnknownChunk);
     }
+    let mut outputs = Vec::new();
     for output in &job.outputs {
-        files.outputs.extend(output.outputs(values, number, &job.derived.project_dir)?);
+        outputs.extend(output.outputs(values, number, &job.derived.project_dir)?);
     }
-    for input in job.appended_inputs(values, number, &files.outputs) {
-        if files.inputs.iter().all(|declared| declared.task_path() != input.task_path()) {
-            files.inputs.push(input);
-        }
+    let reads = job.task_reads(values, number, &outputs, runs_in_scratch)?;
+    if job.sync.is_some() && outputs.is_empty() {
+        outputs.push(DeclaredOutput::all_files());
     }
-    if files.is_synced && files.outputs.is_empty() {
-        files.outputs.push(DeclaredOutput::all_files());
-    }
-    Ok(files)
-}
-
-/// Returns the part of a split file that is a task's stdin. The path of a saved pipe is relative to the batch
-/// directory.
-fn stdin_chunk(stdin: &StdinSpec, values: &[Vec<u8>], number: u64) -> Option<TaskChunk> {
-    let (path, position) = match stdin {
-        StdinSpec::Null | StdinSpec::File(_) | StdinSpec::Saved => return None,
-        StdinSpec::PipeChunk => {
-            (saved_pipe::STDIN_FILE.into(), ChunkPosition::RangeInPipedInput(InputChunk::from_values(values)?))
-        }
-        StdinSpec::FileChunk { path, version } => {
-            (path.clone(), ChunkPosition::RangeInFile(InputChunk::from_values(values)?, *version))
-        }
-        StdinSpec::FilePart { file, count, rules, position } => {
-            let part_number = position.map_or(values.last(), |position| values.get(position))?;
-            let index = std::str::from_utf8(part_number).ok()?.parse::<usize>().ok()?.checked_sub(1)?;
-            let path = OsString::from_vec(file.expand_text(values, number)).into();
-            (path, ChunkPosition::IndexInFile { index, chunk_count: *count, rules: rules.clone() })
-        }
-    };
-    Some(TaskChunk { path, position })
+    Ok(TaskFiles { reads, outputs })
 }

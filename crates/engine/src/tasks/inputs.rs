@@ -6,12 +6,12 @@ use std::path::{Path, PathBuf};
 
 use titan_manager::journal::RecoveredState;
 use titan_project::files::implied_dirs::ImpliedDirectories;
-use titan_project::files::view::InputView;
 use titan_project::files::{OutputVersion, SharedVersionIndex, TaskFiles, listing};
+use titan_project::reads::inherited::InheritedFiles;
+use titan_proto::files::LocalPath;
 use titan_proto::id::{JobId, TaskId};
 use titan_spec::batch::{Batch, Job, JobValues, StdinSpec, TaskArray};
 use titan_spec::order::TaskOrder;
-use titan_spec::paths::path_from_bytes;
 
 use super::{TaskError, command};
 
@@ -63,13 +63,13 @@ pub fn for_unfinished_tasks(batch: &Batch, recovered: &mut RecoveredState) -> Re
             .filter(|index| job.is_command() && may_run(batch, recovered, TaskId { job: id, index: *index }))
         {
             let files = collector.add_task(job, &array.values(index), array.position(index));
-            let view = InputView::for_task(TaskId { job: id, index }, &files, &versions.lock());
+            let inherited = InheritedFiles::find(TaskId { job: id, index }, &files.reads, &versions.lock());
             // An inherited symlink is read from the version store.
-            collector.add_outputs(view.inherited_versions().filter(|(_, version)| !version.content.is_symlink()));
+            collector.add_outputs(inherited.versions().filter(|(_, version)| !version.content.is_symlink()));
             collector
                 .inputs
                 .files
-                .extend(view.followed_symlinks().map(|path| batch.root.join(path)).filter(|path| path.exists()));
+                .extend(inherited.followed_symlinks().map(|path| batch.root.join(path)).filter(|path| path.exists()));
         }
     }
     collector.inputs
@@ -130,9 +130,9 @@ impl<'a> InputCollector<'a> {
     }
 
     /// Adds output files that finished tasks have written to the project, each given with its path.
-    fn add_outputs<'v>(&mut self, versions: impl Iterator<Item = (&'v [u8], &'v OutputVersion)>) {
+    fn add_outputs<'v>(&mut self, versions: impl Iterator<Item = (&'v LocalPath, &'v OutputVersion)>) {
         let files = versions.filter(|(_, version)| version.content.blob().is_some() && version.is_in_project());
-        let paths = files.map(|(path, _)| self.root.join(path_from_bytes(path)));
+        let paths = files.map(|(path, _)| self.root.join(path));
         self.inputs.files.extend(paths.filter(|path| path.exists()));
     }
 
@@ -164,12 +164,9 @@ impl<'a> InputCollector<'a> {
                 self.inputs.output_directories.insert(path);
             }
         }
-        let split_file_path = match &task_files.chunk {
-            Some(chunk) if job.stdin != StdinSpec::PipeChunk => Some(self.root.join(&chunk.path)),
-            _ => None,
-        };
+        let split_file_path = task_files.chunk().map(|chunk| self.root.join(&chunk.path));
         let expand_input = |input| listing::resolve_inputs(self.root, std::slice::from_ref(input)).unwrap_or_default();
-        for path in split_file_path.into_iter().chain(task_files.inputs.iter().flat_map(expand_input)) {
+        for path in split_file_path.into_iter().chain(task_files.inputs().flat_map(expand_input)) {
             let target_set = if path.exists() { &mut self.inputs.files } else { &mut self.inputs.missing };
             target_set.insert(path);
         }

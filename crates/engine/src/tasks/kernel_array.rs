@@ -165,7 +165,7 @@ impl KernelArray {
     }
 
     pub fn output_path(&self, run_index: u32) -> PathBuf {
-        self.declared_output(run_index).map(|output| output.local_path(&output.pattern.text)).unwrap_or_default()
+        self.declared_output(run_index).map(|output| output.spelled_path()).unwrap_or_default()
     }
 
     /// Returns which of the kernel's outputs each run writes.

@@ -36,7 +36,6 @@ use std::sync::Arc;
 use serde::Serialize;
 use titan_config::values::split::InputChunk;
 use titan_config::{Diagnostic, Error};
-use titan_project::files::named::NamedPaths;
 use titan_project::files::{InputError, TaskFiles};
 use titan_project::reuse::TaskSignature;
 use titan_proto::codec;
@@ -68,9 +67,6 @@ pub enum TaskError {
     ContestedOutput(PathBuf),
     #[error(transparent)]
     Input(#[from] InputError),
-    /// The snapshot of the batch's shared input files could not be taken.
-    #[error(transparent)]
-    Snapshot(Arc<InputError>),
     /// The background read of the task's files ended without a result.
     #[error("cannot read the task's inputs: {0}")]
     ReadAborted(#[source] RecvError),
@@ -80,10 +76,8 @@ impl Diagnostic for TaskError {}
 
 impl From<TaskError> for FailureReason {
     fn from(error: TaskError) -> Self {
-        let is_collision = |error: &InputError| matches!(error, InputError::SameDestination { .. });
         let kind = match &error {
-            TaskError::Input(error) if is_collision(error) => FailureKind::InputCollision,
-            TaskError::Snapshot(error) if is_collision(error) => FailureKind::InputCollision,
+            TaskError::Input(error) if error.is_collision() => FailureKind::InputCollision,
             _ => FailureKind::Other,
         };
         Self::new(kind, error.to_string())
@@ -102,20 +96,20 @@ pub trait JobTasks: Send + Sync {
         false
     }
 
-    /// Returns the files of the task. An error fails the task.
+    /// Returns what the task reads and writes. An error fails the task.
     fn files(&self, _index: u32) -> Result<TaskFiles, TaskError> {
         Ok(TaskFiles::default())
+    }
+
+    /// Returns the task's files without those that its command only names, which are slow to find.
+    fn declared_files(&self, index: u32) -> Result<TaskFiles, TaskError> {
+        self.files(index)
     }
 
     /// Returns what identifies the task, excluding the files that it reads. Returns `None` if the task's result cannot
     /// be reused.
     fn signature(&self, _index: u32) -> Option<TaskSignature> {
         None
-    }
-
-    /// Returns the paths that the task's script names.
-    fn named_paths(&self, _index: u32) -> NamedPaths {
-        NamedPaths::default()
     }
 
     /// Returns the definition of the job's rows, if they are read while the batch runs.
@@ -125,11 +119,6 @@ pub trait JobTasks: Send + Sync {
 
     /// Sets the rows of a job that has a [`JobTasks::deferred_array`].
     fn set_rows(&self, _rows: Arc<TaskArray>) {}
-
-    /// Returns true if the tasks get files from the batch's snapshot of shared inputs.
-    fn has_shared_inputs(&self) -> bool {
-        false
-    }
 
     /// Returns the values of a task, unless [`JobTasks::release`] has removed them.
     fn values(&self, _index: u32) -> Vec<Vec<u8>> {

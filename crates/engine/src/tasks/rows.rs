@@ -1,13 +1,12 @@
 //! Reads the rows of a job that fans out over the outputs of other jobs.
 
-use std::path::Path;
 use std::sync::Arc;
 
 use titan_config::values::combine::ValueRow;
 use titan_manager::ManagerEvent;
 use titan_project::files::SharedVersionIndex;
-use titan_project::files::contents::InputHasher;
 use titan_project::files::output_tree::OutputTree;
+use titan_project::staging::InputStager;
 use titan_proto::id::JobId;
 use titan_spec::batch::TaskArray;
 use titan_spec::batch::deferred::{DeferredArray, RowsError};
@@ -37,15 +36,11 @@ pub(crate) struct NewRows {
 }
 
 /// Reads the rows, using blocking I/O.
-pub(crate) fn read(
-    array: &DeferredArray,
-    versions: &SharedVersionIndex,
-    root: &Path,
-    hasher: &InputHasher,
-) -> Result<NewRows, FanOutError> {
+pub(crate) fn read(array: &DeferredArray, stager: &InputStager) -> Result<NewRows, FanOutError> {
+    let (versions, hasher) = (&stager.versions, stager.hasher.for_task());
     let mut warnings = Vec::new();
     let rows = array.read(
-        &|job| Box::new(OutputTree::new(job, &versions.lock(), root, hasher)),
+        &|job| Box::new(OutputTree::new(job, &versions.lock(), &stager.root, &hasher)),
         &|job| versions.lock().order.job_name(job).to_owned(),
         &mut warnings,
     )?;

@@ -8,13 +8,12 @@ use std::path::{Path, PathBuf};
 use titan_config::cluster::ConnectionMethod;
 use titan_config::templates::shell::words::{named_paths, substitute_variables};
 use titan_manager::journal::{SignaturePart, WorkdirKind};
-use titan_project::files::named::NamedPaths;
 use titan_project::reuse::TaskSignature;
 use titan_proto::command::TaskWorkdir;
-use titan_proto::files::{BlobId, escape_glob, has_glob};
+use titan_proto::files::{BlobId, LocalPattern, escape_glob, has_glob};
 use titan_proto::id::JobId;
 use titan_spec::batch::translate::TaskCommand;
-use titan_spec::batch::{Batch, Job, JobValues, RunSpec, StdinSpec, Workdir};
+use titan_spec::batch::{Batch, BatchKind, Job, JobValues, Read, RunSpec, StdinSpec, Workdir};
 use titan_spec::paths::{path_from_bytes, path_to_bytes};
 
 use super::command::CommandTasks;
@@ -42,6 +41,8 @@ pub(super) struct Signer {
     host_variables: BTreeMap<Vec<u8>, BTreeSet<Vec<u8>>>,
     /// Whether tasks can run on this machine, where they inherit Titan's environment.
     has_local_host: bool,
+    /// Whether the files that commands name are tracked, which only a batch file has a use for.
+    tracks_named_files: bool,
     /// The project directory, escaped for a glob.
     root_pattern: PathBuf,
 }
@@ -79,6 +80,7 @@ impl Signer {
             producers,
             host_variables,
             has_local_host: batch.cluster.hosts.iter().any(|host| host.reach == ConnectionMethod::Local),
+            tracks_named_files: matches!(batch.kind, BatchKind::File(_)),
             root_pattern: path_from_bytes(&escape_glob(path_to_bytes(&batch.root))).to_owned(),
         }
     }
@@ -89,9 +91,8 @@ impl Signer {
         }
         let job = &tasks.job;
         let (values, number) = (tasks.values(index), tasks.number(index));
-        let outputs = tasks.files(index).map(|files| files.outputs).unwrap_or_default();
-        let outputs: Vec<_> =
-            outputs.iter().map(|output| (&output.pattern, path_to_bytes(&output.local_dir))).collect();
+        let outputs = tasks.declared_files(index).map(|files| files.outputs).unwrap_or_default();
+        let outputs: Vec<_> = outputs.iter().map(|output| (&output.pattern, &output.spelled_dir[..])).collect();
         let command = TaskCommand::new(job, &values, number);
         let (mut args, env) = (command.args(), tasks.env(&command, /* includes_static */ true));
         if let Some(line) = command.worker_line() {
@@ -160,23 +161,26 @@ impl Signer {
         std::env::var_os(OsStr::from_bytes(name)).map(OsStringExt::into_vec)
     }
 
-    pub(super) fn named_paths(&self, tasks: &CommandTasks, index: u32) -> NamedPaths {
+    /// Returns what a task may read without declaring it.
+    pub(super) fn undeclared_reads(&self, tasks: &CommandTasks, values: &[Vec<u8>], number: u64) -> Vec<Read> {
+        if !self.tracks_named_files {
+            return Vec::new();
+        }
         let job = &tasks.job;
-        let (values, number) = (tasks.values(index), tasks.number(index));
         let shell = job.interpreter.as_ref().map_or("sh", |interpreter| file_name(&interpreter.program));
         let as_command = |script: Vec<u8>| vec![shell.into(), b"-c".to_vec(), script];
-        let command = TaskCommand::new(job, &values, number);
+        let command = TaskCommand::new(job, values, number);
         let mut texts: Vec<Vec<u8>> = command.args().into_iter().map(|arg| arg.text).collect();
         if let RunSpec::Shell(_) = job.run {
             texts = as_command(texts.pop().unwrap_or_default());
         }
         texts.extend(job.env.iter().map(|variable| command.value(&variable.value).text));
-        texts.extend(tasks.stdin(&values, number));
+        texts.extend(tasks.stdin(values, number));
         if let Some(line) = command.worker_line() {
             texts.extend(line.text.split(|byte| *byte == b'\t').map(<[u8]>::to_vec));
         }
         let local_dir = self.has_local_host.then(|| self.root_pattern.clone());
-        let workdir = match tasks.workdir(&values, number) {
+        let workdir = match tasks.workdir(values, number) {
             Some(dir) => Some(path_from_bytes(&escape_glob(&dir)).to_owned()).filter(|dir| dir.is_absolute()),
             None if tasks.runs_in_scratch => None,
             None => local_dir.clone(),
@@ -185,7 +189,7 @@ impl Signer {
             Some(variable) => Some(command.value(&variable.value).text),
             None => self.local_value(name),
         };
-        let mut paths = NamedPaths { runs_in_project: self.workdir == WorkdirKind::Project, ..NamedPaths::default() };
+        let (mut local, mut in_copy) = (BTreeSet::new(), BTreeSet::new());
         for (texts, dir) in
             [(texts, workdir), (TaskCommand::setup_script(job).map(as_command).unwrap_or_default(), local_dir)]
         {
@@ -196,15 +200,17 @@ impl Signer {
             for word in named_paths(&texts) {
                 let word = path_from_bytes(&word);
                 if word.is_absolute() {
-                    paths.local.extend(self.local_pattern(word, /* is_relative */ false));
+                    local.extend(self.local_pattern(word, /* is_relative */ false));
                 } else if job.sync.is_some() {
-                    paths.in_copy.extend(self.relative_to_project(&self.root_pattern.join(word)));
+                    in_copy.extend(self.relative_to_project(&self.root_pattern.join(word)));
                 } else if let Some(dir) = &dir {
-                    paths.local.extend(self.local_pattern(&dir.join(word), dir.starts_with(&self.root_pattern)));
+                    local.extend(self.local_pattern(&dir.join(word), dir.starts_with(&self.root_pattern)));
                 }
             }
         }
-        paths
+        let local = local.iter().map(|glob| Read::Named(LocalPattern::from_glob(glob)));
+        let in_copy = in_copy.iter().map(|glob| Read::NamedInCopy(LocalPattern::from_glob(glob)));
+        local.chain(in_copy).chain((self.workdir == WorkdirKind::Project).then_some(Read::WorkingDirectory)).collect()
     }
 
     /// Spells an absolute pattern so that it stays the same when the project moves. `is_relative` is true if the files

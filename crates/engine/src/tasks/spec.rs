@@ -248,7 +248,7 @@ fn setup_script(job: &Job) -> Option<Vec<u8>> {
 fn setup_runs_in_shared_inputs(job: &Job) -> bool {
     let Some(setup) = TaskCommand::setup_script(job) else { return false };
     let is_mentioned = |input: &DeclaredInput| {
-        let pattern = OutputPattern { text: input.task_path().to_vec(), is_glob: input.is_glob };
+        let pattern = OutputPattern { text: input.task_path().to_vec(), is_glob: input.pattern.is_glob() };
         let words = setup.split(|byte| byte.is_ascii_whitespace() || b"\"'`;&|<>()=:".contains(byte));
         let mut paths = words.map(|word| word.strip_prefix(b"$PWD/").or(word.strip_prefix(b"./")).unwrap_or(word));
         let matches_with_spaces =

@@ -1,19 +1,35 @@
 //! What the journal stores about the output files of a task.
 
 use serde::{Deserialize, Serialize};
-use titan_proto::files::BlobId;
+use titan_proto::files::{BlobId, LocalPath};
 use titan_proto::id::TaskId;
 
 /// A committed output: a file, symlink or directory.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(from = "StoredFile")]
 pub struct CommittedFile {
-    /// The local path, either absolute or relative to the batch's working directory.
-    pub path: Vec<u8>,
+    /// The file's path, or a glob if the content is [`CommittedContent::Omitted`].
+    pub path: LocalPath,
     /// Length in bytes of the local prefix of `path`. The rest is the file's path within the task's scratch directory.
     /// Since batch format 6, it is 0 for a path outside the project that the task has in its mirror directory.
     pub prefix_len: u32,
     /// The file's type and content hash.
     pub content: CommittedContent,
+}
+
+/// A [`CommittedFile`] whose path may not be normalized.
+#[derive(Deserialize)]
+struct StoredFile {
+    path: Vec<u8>,
+    prefix_len: u32,
+    content: CommittedContent,
+}
+
+impl From<StoredFile> for CommittedFile {
+    fn from(StoredFile { path, prefix_len, content }: StoredFile) -> Self {
+        let (path, prefix_len) = LocalPath::with_prefix(&path, prefix_len as usize);
+        Self { path, prefix_len: prefix_len as u32, content }
+    }
 }
 
 /// The type and content hash of a committed output.
@@ -74,13 +90,31 @@ impl CommittedContent {
 
 /// An annotation on one of a task's output paths.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(from = "StoredNote")]
 pub struct OutputNote {
     /// The task that the note applies to.
     pub task: TaskId,
-    /// The local path.
-    pub path: Vec<u8>,
+    /// The local path. Some [`OutputCaveat`]s have a glob or a task path instead.
+    pub path: LocalPath,
     /// The content of the note.
     pub kind: OutputNoteKind,
+}
+
+/// An [`OutputNote`] whose path may not be normalized.
+#[derive(Deserialize)]
+struct StoredNote {
+    task: TaskId,
+    path: Vec<u8>,
+    kind: OutputNoteKind,
+}
+
+impl From<StoredNote> for OutputNote {
+    fn from(StoredNote { task, path, mut kind }: StoredNote) -> Self {
+        if let OutputNoteKind::Blocked { prefix_len, .. } = &mut kind {
+            *prefix_len = LocalPath::with_prefix(&path, *prefix_len as usize).1 as u32;
+        }
+        Self { task, path: LocalPath::new(path), kind }
+    }
 }
 
 /// The kinds of [`OutputNote`].
@@ -89,9 +123,9 @@ pub enum OutputNoteKind {
     /// The file was saved under another name, because of a conflict.
     Renamed {
         /// The path under which the file was saved.
-        saved_as: Vec<u8>,
+        saved_as: LocalPath,
         /// The path that was already in use: the file's own, or that of a related file.
-        conflicting_path: Vec<u8>,
+        conflicting_path: LocalPath,
         /// The task that wrote the conflicting path first, or `None` if the file there is the user's.
         other_task: Option<TaskId>,
     },
@@ -159,5 +193,24 @@ impl OutputNoteKind {
     pub fn is_about_input(&self) -> bool {
         use OutputCaveat::{ContestedCache, ContestedInput, Edited, OldInput, PossiblyOldInput};
         matches!(self, Self::Caveat(Edited | ContestedCache | ContestedInput | OldInput | PossiblyOldInput))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use titan_proto::codec;
+    use titan_proto::id::JobId;
+
+    use super::*;
+
+    #[test]
+    fn paths_of_older_formats_are_normalized_when_they_are_read() {
+        let (task, content) = (TaskId { job: JobId(0), index: 0 }, CommittedContent::Directory);
+        let stored_path = b"./out/a".to_vec();
+        let file = codec::decode(&codec::encode(&(&stored_path, 6_u32, content)).unwrap()).ok();
+        assert_eq!(file, Some(CommittedFile { path: "out/a".into(), prefix_len: 4, content }));
+        let blocked = |prefix_len| OutputNoteKind::Blocked { prefix_len, content, reason: String::new() };
+        let note = codec::decode(&codec::encode(&(task, &stored_path, blocked(6))).unwrap()).ok();
+        assert_eq!(note, Some(OutputNote { task, path: "out/a".into(), kind: blocked(4) }));
     }
 }

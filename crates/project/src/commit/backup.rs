@@ -17,8 +17,7 @@ use titan_fs::parent_dir;
 use titan_fs::sync::{sync_files, sync_parent_dirs};
 use titan_manager::journal::CommittedContent;
 use titan_platform::sync::lock;
-use titan_proto::files::BlobId;
-use titan_spec::paths::path_to_bytes;
+use titan_proto::files::{BlobId, LocalPath};
 use titan_store::dir::REPLACED_DIR;
 use titan_store::hash::hash_file;
 use titan_store::versions::{MIN_COUNTED_FILE_BYTES, VersionStore, link_or_copy};
@@ -31,7 +30,7 @@ use crate::snapshot::{InputSnapshot, MAX_SNAPSHOT_DATA_BYTES};
 #[derive(Debug)]
 pub(super) struct ReplacedFile {
     /// The path as it appears in messages, which may be relative to the project directory.
-    pub(super) local_path: PathBuf,
+    pub(super) local_path: LocalPath,
     /// The path at which the file is accessed on disk.
     pub(super) resolved_path: PathBuf,
     /// The file's type and hash, if successors may still need this version of the file.
@@ -68,15 +67,15 @@ impl OutputBackups {
     ) -> io::Result<()> {
         let is_edited_output = || {
             let is_current = |blob: &BlobId| hash_file(resolved_path).is_ok_and(|current| current == *blob);
-            project.edited_outputs.get(path_to_bytes(local_path)).is_some_and(is_current)
+            project.edited_outputs.get(local_path).is_some_and(is_current)
         };
         if !project.is_on_host() && (*may_hold_user_data || is_edited_output()) {
             // Mirror the path below `replaced/`: `/data/a.txt` becomes `replaced/data/a.txt`. A path such as `../a.txt`
             // cannot be mirrored, so its absolute form is used.
-            let path_to_mirror = if local_path.starts_with("..") {
+            let path_to_mirror = if local_path.as_path().starts_with("..") {
                 &fs::canonicalize(parent_dir(resolved_path))?.join(resolved_path.file_name().unwrap_or_default())
             } else {
-                local_path
+                local_path.as_path()
             };
             let relative_components =
                 path_to_mirror.components().filter(|component| matches!(component, Component::Normal(_)));

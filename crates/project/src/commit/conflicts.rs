@@ -13,15 +13,15 @@ use std::fs::Metadata;
 use std::iter;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use titan_blobs::database::{is_database, log_suffixes};
 use titan_config::paths::resolve_path;
 use titan_manager::journal::{CommittedContent, OutputNoteKind};
 use titan_platform::fs::has_writer;
 use titan_platform::timestamps;
+use titan_proto::files::LocalPath;
 use titan_proto::id::TaskId;
-use titan_spec::paths::{path_from_bytes, path_to_bytes};
 
 use super::backup::ReplacedFile;
 use super::modes::ModeChange;
@@ -52,7 +52,7 @@ pub(super) enum CommitDecision {
     Discard,
     /// Save the staged file under another name, because of a conflict. [`OutputNoteKind::Renamed`] describes the
     /// fields.
-    SaveUnderOtherName { saved_as: PathBuf, conflicting_path: PathBuf, other_task: Option<TaskId> },
+    SaveUnderOtherName { saved_as: LocalPath, conflicting_path: LocalPath, other_task: Option<TaskId> },
 }
 
 /// A decision, and the state of the destination that it is based on.
@@ -66,7 +66,7 @@ pub(super) struct ConflictResolver<'a> {
     file_name_label: String,
     staged_files: &'a [StagedFile],
     staged_content_by_path: BTreeMap<&'a [u8], CommittedContent>,
-    input_versions: &'a BTreeMap<PathBuf, TaskInputVersion>,
+    input_versions: &'a BTreeMap<LocalPath, TaskInputVersion>,
     /// The content of each staged file that has been moved to its destination, by device and inode.
     ///
     /// This detects two output paths that refer to the same local file. The content is compared as well, because file
@@ -74,7 +74,7 @@ pub(super) struct ConflictResolver<'a> {
     moved_content_by_inode: BTreeMap<(u64, u64), CommittedContent>,
     /// For each main file, the first conflict that it or one of its companions had: the conflicting path, and the task
     /// that wrote that path (`None` for the user).
-    conflicts_by_main_file: BTreeMap<PathBuf, (PathBuf, Option<TaskId>)>,
+    conflicts_by_main_file: BTreeMap<LocalPath, (LocalPath, Option<TaskId>)>,
 }
 
 /// The version of a file that a task received as input.
@@ -155,10 +155,9 @@ impl<'a> ConflictResolver<'a> {
         task: TaskId,
         file_name_label: String,
         staged_files: &'a [StagedFile],
-        input_versions: &'a BTreeMap<PathBuf, TaskInputVersion>,
+        input_versions: &'a BTreeMap<LocalPath, TaskInputVersion>,
     ) -> Self {
-        let staged_content_by_path =
-            staged_files.iter().map(|file| (path_to_bytes(&file.local_path), file.content)).collect();
+        let staged_content_by_path = staged_files.iter().map(|file| (&file.local_path[..], file.content)).collect();
         Self {
             committer,
             task,
@@ -190,7 +189,7 @@ impl<'a> ConflictResolver<'a> {
     fn record_if_conflict(&mut self, file: &StagedFile, decision: &CommitDecision) {
         if let CommitDecision::SaveUnderOtherName { conflicting_path, other_task, .. } = decision {
             self.conflicts_by_main_file
-                .entry(self.find_main_file(&file.local_path).to_owned())
+                .entry(self.find_main_file(&file.local_path))
                 .or_insert((conflicting_path.clone(), *other_task));
         }
     }
@@ -203,7 +202,7 @@ impl<'a> ConflictResolver<'a> {
             planned_decision = self.plan_file(file);
         }
         if let (CommitDecision::MoveToDestination { .. }, Some((conflicting_path, other_task))) =
-            (&planned_decision.0, self.conflicts_by_main_file.get(self.find_main_file(&file.local_path)))
+            (&planned_decision.0, self.conflicts_by_main_file.get(&self.find_main_file(&file.local_path)))
             && !file.content.is_unchanged()
         {
             planned_decision.0 = self.conflict_decision(file, conflicting_path, *other_task);
@@ -236,7 +235,7 @@ impl<'a> ConflictResolver<'a> {
         if let Some(OutputNoteKind::Renamed { conflicting_path, other_task, .. }) =
             self.committer.versions.lock().renamed_or_blocked_note(self.task, &file.local_path)
         {
-            return self.conflict_decision(file, path_from_bytes(conflicting_path), *other_task);
+            return self.conflict_decision(file, conflicting_path, *other_task);
         }
         let mut decision = self.decide_without_companions(file);
         let CommitDecision::MoveToDestination { stale_db_journals, replaced_file, .. } = &mut decision else {
@@ -249,10 +248,12 @@ impl<'a> ConflictResolver<'a> {
             replaced_file.as_ref().is_some_and(|old_file| old_file.version != Some(file.content));
         // If `file` is named like a journal, this is the path of its database.
         let database_of_journal = companions::database_path(&file.local_path);
-        let companion_paths = database_of_journal
-            .map_or_else(|| companions::journal_paths(&file.local_path).into(), |database| vec![database.to_owned()]);
+        let companion_paths = match &database_of_journal {
+            Some(database) => vec![database.clone()],
+            None => companions::journal_paths(&file.local_path).map(LocalPath::new).into(),
+        };
         for companion_path in companion_paths {
-            let staged_content = self.staged_content_by_path.get(path_to_bytes(&companion_path));
+            let staged_content = self.staged_content_by_path.get(&companion_path[..]);
             // A companion that the task has changed gets a decision of its own.
             if staged_content.is_some_and(|content| !content.is_unchanged()) {
                 continue;
@@ -327,7 +328,7 @@ impl<'a> ConflictResolver<'a> {
         };
         let may_conflict = is_being_written
             || self.is_ctime_after_batch_start(&file.local_path, &metadata)
-            || self.committer.versions.lock().has_any_commit_at(path_to_bytes(&file.local_path))
+            || self.committer.versions.lock().has_any_commit_at(&file.local_path)
             || has_hidden_edit();
         if may_conflict && file.content.is_unchanged() {
             return CommitDecision::Discard;
@@ -391,12 +392,12 @@ impl<'a> ConflictResolver<'a> {
     /// Returns `true` if the task wrote a transaction log of `file`, such as `a.db-wal` for `a.db`.
     fn has_written_log(&self, file: &StagedFile) -> bool {
         log_suffixes().any(|suffix| {
-            let log_path = [path_to_bytes(&file.local_path), suffix].concat();
+            let log_path = [&file.local_path[..], suffix].concat();
             matches!(self.staged_content_by_path.get(&log_path[..]), Some(CommittedContent::File(_)))
         })
     }
 
-    fn inspect_existing_file(&self, local_path: &Path, resolved_path: &Path, metadata: Metadata) -> ExistingFile {
+    fn inspect_existing_file(&self, local_path: &LocalPath, resolved_path: &Path, metadata: Metadata) -> ExistingFile {
         let content = content_at(resolved_path).ok();
         let moved_content = self.moved_content_by_inode.get(&(metadata.dev(), metadata.ino()));
         let author = match content {
@@ -436,7 +437,7 @@ impl<'a> ConflictResolver<'a> {
     /// Returns `true` if the status change time (ctime) of a file is at or after the start of the batch.
     ///
     /// `metadata` describes the file. If `local_path` is a symlink to the file, the symlink is checked too.
-    fn is_ctime_after_batch_start(&self, local_path: &Path, metadata: &Metadata) -> bool {
+    fn is_ctime_after_batch_start(&self, local_path: &LocalPath, metadata: &Metadata) -> bool {
         let project = &self.committer.project;
         let Some(batch_started_ns) = project.batch_started_ms.map(|ms| ms.cast_signed().saturating_mul(1_000_000))
         else {
@@ -453,13 +454,13 @@ impl<'a> ConflictResolver<'a> {
     ///
     /// For example, the main file of `a.db-wal` is `a.db`, and that of `a.bam.bai` is `a.bam` if the task also sent
     /// `a.bam`. If the main file is itself a companion, the search continues from there.
-    fn find_main_file<'p>(&self, path: &'p Path) -> &'p Path {
-        let direct_main_file = |path: &&'p Path| {
-            let main_path = companions::main_file(path)
-                .filter(|main| self.staged_content_by_path.contains_key(path_to_bytes(main)));
+    fn find_main_file(&self, path: &LocalPath) -> LocalPath {
+        let direct_main_file = |path: &LocalPath| {
+            let main_path =
+                companions::main_file(path).filter(|main| self.staged_content_by_path.contains_key(&main[..]));
             main_path.or_else(|| companions::database_path(path))
         };
-        iter::successors(Some(path), direct_main_file).last().unwrap_or(path)
+        iter::successors(direct_main_file(path), direct_main_file).last().unwrap_or_else(|| path.clone())
     }
 
     /// Returns the decision to save a file under another name.
@@ -469,15 +470,16 @@ impl<'a> ConflictResolver<'a> {
     fn conflict_decision(
         &self,
         file: &StagedFile,
-        conflicting_path: &Path,
+        conflicting_path: &LocalPath,
         other_task: Option<TaskId>,
     ) -> CommitDecision {
-        let name = file.local_path.file_name().unwrap_or_default().as_bytes();
-        let main_stem = self.find_main_file(&file.local_path).file_stem().unwrap_or_default().as_bytes();
+        let name = file.local_path.as_path().file_name().unwrap_or_default().as_bytes();
+        let main_file = self.find_main_file(&file.local_path);
+        let main_stem = main_file.as_path().file_stem().unwrap_or_default().as_bytes();
         let (stem, extension) = name.split_at(main_stem.len().min(name.len()));
         let suffix = [b".", self.file_name_label.as_bytes(), extension].concat();
         let truncated_stem = &stem[..stem.len().min(MAX_FILE_NAME_BYTES.saturating_sub(suffix.len()))];
-        let saved_as = file.local_path.with_file_name(path_from_bytes(&[truncated_stem, &suffix].concat()));
-        CommitDecision::SaveUnderOtherName { saved_as, conflicting_path: conflicting_path.to_owned(), other_task }
+        let saved_as = LocalPath::new([file.local_path.trim_suffix(name), truncated_stem, &suffix].concat());
+        CommitDecision::SaveUnderOtherName { saved_as, conflicting_path: conflicting_path.clone(), other_task }
     }
 }

@@ -39,9 +39,8 @@ use titan_manager::journal::entry::MAX_ENTRY_FILES;
 use titan_manager::journal::{
     CommittedContent, CommittedFile, JobDisplayInfo, JournalEntry, OutputCaveat, OutputNote, OutputNoteKind,
 };
-use titan_proto::files::BlobId;
+use titan_proto::files::{BlobId, LocalPath};
 use titan_proto::id::{JobId, TaskId};
-use titan_spec::paths::{path_from_bytes, path_to_bytes};
 use titan_store::dir::BatchDir;
 use titan_store::journal::BatchJournal;
 use titan_store::retained_files::file_label;
@@ -91,7 +90,7 @@ pub struct ProjectContext {
     /// files on the hosts.
     pub is_detached_download: bool,
     /// The hashes of the outputs that the user had edited before the batch started, by local path.
-    pub edited_outputs: BTreeMap<Vec<u8>, BlobId>,
+    pub edited_outputs: BTreeMap<LocalPath, BlobId>,
 }
 
 impl ProjectContext {
@@ -113,9 +112,9 @@ pub struct ChangeSet {
     /// Changes that are journaled but have no staged file: directories, deletions, and reused files that are intact.
     journal_only_entries: Vec<CommittedFile>,
     /// For each input that the task changed or deleted, the version that it received.
-    input_versions: BTreeMap<PathBuf, TaskInputVersion>,
+    input_versions: BTreeMap<LocalPath, TaskInputVersion>,
     /// Additional facts to journal, such as caveats and file attributes, each with the local path that it is about.
-    pub notes: Vec<(Vec<u8>, OutputNoteKind)>,
+    pub notes: Vec<(LocalPath, OutputNoteKind)>,
 }
 
 /// A file or symlink that has been written to a temporary path and is waiting to be renamed into place.
@@ -124,7 +123,7 @@ pub struct StagedFile {
     pub temp_path: PathBuf,
     /// The file's path on this machine, as it appears in messages and in the journal. It is either absolute or relative
     /// to the project directory.
-    pub local_path: PathBuf,
+    pub local_path: LocalPath,
     /// The path to rename the file to: `local_path` resolved against the project directory, or the target of a symlink
     /// at that path.
     pub destination: PathBuf,
@@ -151,7 +150,7 @@ pub enum OutputDeclaration {
 #[derive(Debug, Default)]
 pub struct CommitOutcome {
     pub files: Vec<CommittedFile>,
-    pub notes: Vec<(Vec<u8>, OutputNoteKind)>,
+    pub notes: Vec<(LocalPath, OutputNoteKind)>,
 }
 
 impl CommitOutcome {
@@ -205,12 +204,12 @@ impl Committer {
         let existing_output_dirs =
             declared_outputs.filter(|output| resolve_path(&self.project.root, output.declared_path()).is_dir());
         let directory_caveats =
-            existing_output_dirs.map(|output| (output.local_pattern(), OutputCaveat::MayMatchOldFiles));
+            existing_output_dirs.map(|output| (output.local_glob(), OutputCaveat::MayMatchOldFiles));
         let caveats = reused_result.caveats.iter().cloned().chain(directory_caveats);
         let notes = caveats.map(|(path, caveat)| (path, OutputNoteKind::Caveat(caveat))).collect();
         let mut changes = ChangeSet { notes, ..ChangeSet::default() };
         for &ReusedFile { ref file, attributes, ref state } in &reused_result.files {
-            let local_path = path_from_bytes(&file.path).to_owned();
+            let local_path = file.path.clone();
             let prefix_len = file.prefix_len;
             let content = file.content;
             let destination = resolve_path(&self.project.root, &local_path);
@@ -258,7 +257,7 @@ impl Committer {
             let label = file_label(&self.batch_id, &self.project.job_display_info, task);
             let mut resolver = ConflictResolver::new(self, task, label, &staged_files, &input_versions);
             for (file, planned_decision) in staged_files.iter().zip(resolver.plan_all_files()) {
-                let add_path_to_error = |error| error_with_path(&file.local_path, &error);
+                let add_path_to_error = |error| error_with_path(file.local_path.as_path(), &error);
                 self.store_version_for_successors(task, file.content, &file.temp_path).map_err(add_path_to_error)?;
                 let rechecked_decision = resolver.recheck(file, planned_decision);
                 self.apply_decision(&mut resolver, file, rechecked_decision, &mut outcome)
@@ -283,7 +282,7 @@ impl Committer {
         (decision, observation): PlannedDecision,
         outcome: &mut CommitOutcome,
     ) -> io::Result<()> {
-        let mut committed_path = path_to_bytes(&file.local_path).to_vec();
+        let mut committed_path = file.local_path.clone();
         match decision {
             CommitDecision::Discard => {
                 if self.project.jobs_with_successors.contains(&resolver.task.job) {
@@ -306,9 +305,8 @@ impl Committer {
                 }
                 resolver.record_moved(file);
                 for db_journal in stale_db_journals {
-                    let path = path_to_bytes(&db_journal.local_path).to_vec();
                     outcome.files.push(CommittedFile {
-                        path,
+                        path: db_journal.local_path,
                         prefix_len: file.prefix_len,
                         content: CommittedContent::Deleted,
                     });
@@ -325,8 +323,6 @@ impl Committer {
                     versions::copy_synced(&file.temp_path, &resolved_saved_as)
                         .and_then(|()| fs::remove_file(&file.temp_path))
                 })?;
-                let [saved_as, conflicting_path] =
-                    [saved_as, conflicting_path].map(|path| path_to_bytes(&path).to_vec());
                 let original_path = std::mem::replace(&mut committed_path, saved_as.clone());
                 outcome.notes.push((original_path, OutputNoteKind::Renamed { saved_as, conflicting_path, other_task }));
             }
@@ -420,7 +416,7 @@ impl Committer {
     }
 
     /// Like [`Self::publish`], for notes alone.
-    pub fn publish_notes(&self, task: TaskId, notes: Vec<(Vec<u8>, OutputNoteKind)>) -> Vec<JournalEntry> {
+    pub fn publish_notes(&self, task: TaskId, notes: Vec<(LocalPath, OutputNoteKind)>) -> Vec<JournalEntry> {
         let mut versions = self.versions.lock();
         let notes = notes.into_iter().map(|(path, kind)| OutputNote { task, path, kind });
         let mut entries = Vec::new();

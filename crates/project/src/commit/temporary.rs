@@ -6,15 +6,13 @@ use std::path::Path;
 
 use titan_fs::{normalize, parent_dir};
 use titan_manager::journal::{CommittedContent, JournalEntry, OutputNote, OutputNoteKind, SignaturePart};
-use titan_proto::files::OutputPattern;
+use titan_proto::files::LocalPath;
 use titan_proto::id::{JobId, TaskId};
-use titan_spec::paths::{DeclaredInput, path_from_bytes, task_path_of};
 use titan_store::history::{BatchHistory, TaskView};
 
 use super::Committer;
 use crate::files::contents::content_at;
 use crate::files::digest::FileDigest;
-use crate::files::output_catalog::project_path;
 use crate::files::{OutputVersion, TaskFiles, VersionLocation};
 use crate::reuse::record::Record;
 use crate::snapshot::SharedInputs;
@@ -25,11 +23,10 @@ impl Committer {
         let (root, versions) = (&self.project.root, self.versions.lock());
         let mut jobs = BTreeSet::new();
         for (path, _) in versions.versions_of_job(job).filter(|(_, version)| version.content.is_symlink()) {
-            let link = root.join(path_from_bytes(path));
+            let link = root.join(path);
             let Ok(target) = fs::read_link(&link) else { continue };
-            let target = project_path(root, &normalize(&parent_dir(&link).join(target)));
-            let is_at_or_below = |path: &[u8]| path_from_bytes(path).starts_with(path_from_bytes(&target));
-            for path in versions.paths_with_prefix(&target).filter(|path| is_at_or_below(path)) {
+            let target = LocalPath::in_project(root, normalize(&parent_dir(&link).join(target)));
+            for path in versions.paths_with_prefix(&target).filter(|path| target.encloses(path)) {
                 jobs.extend(versions.jobs_with_versions_at(path));
             }
         }
@@ -49,19 +46,19 @@ impl Committer {
         let shared_inputs = SharedInputs::read_all(&self.backups.batch_dir);
         let root = &self.project.root;
         let mut versions = self.versions.lock();
-        let mut outputs: Vec<(Vec<u8>, OutputVersion)> = Vec::new();
+        let mut outputs: Vec<(LocalPath, OutputVersion)> = Vec::new();
         for (path, version) in jobs.iter().flat_map(|job| versions.versions_of_job(*job)) {
             let is_written = !version.content.is_unchanged() && version.content != CommittedContent::Deleted;
             let is_needed = versions.jobs_with_versions_at(path).any(|job| !jobs.contains(&job));
             if is_written && version.location == VersionLocation::AtOriginalPath && !is_needed {
-                outputs.push((path.to_vec(), version.clone()));
+                outputs.push((path.clone(), version.clone()));
             }
         }
         // The contents of a directory precede it, and the versions of one path are in the order of their tasks.
         outputs.sort_by(|a, b| b.0.cmp(&a.0).then(a.1.task.cmp(&b.1.task)));
         for same_path in outputs.chunk_by(|a, b| a.0 == b.0) {
             let (path, first_version) = &same_path[0];
-            let local_path = root.join(path_from_bytes(path));
+            let local_path = root.join(path);
             let is_unchanged = content_at(&local_path)
                 .is_ok_and(|current| same_path.iter().any(|(_, version)| version.content == current));
             // The first task to write the path may only have modified a file of the user's. But a copy of the project
@@ -85,12 +82,8 @@ impl Committer {
 }
 
 /// Returns `true` if the file at `path` was among the task's own inputs, or may have been.
-fn was_own_input(path: &[u8], version: &OutputVersion, task: &TaskView<'_>, files: &TaskFiles) -> bool {
-    let covers_path = |input: &&DeclaredInput| {
-        input.local_path == b"."
-            || OutputPattern { text: input.local_path.clone(), is_glob: input.is_glob }.covers(path)
-    };
-    let mut inputs = files.inputs.iter().filter(covers_path);
+fn was_own_input(path: &LocalPath, version: &OutputVersion, task: &TaskView<'_>, files: &TaskFiles) -> bool {
+    let mut inputs = files.inputs().filter(|input| input.pattern.find_match(path).is_some());
     let Some(parts) = task.signature().map(|signature| &signature.parts).filter(|parts| parts.has_all_files) else {
         return inputs.next().is_some();
     };
@@ -99,7 +92,7 @@ fn was_own_input(path: &[u8], version: &OutputVersion, task: &TaskView<'_>, file
         parts.parts.binary_search_by(|(other, _)| other.cmp(&part)).is_ok()
     };
     has_received(&version.task_path(path))
-        || inputs.any(|input| input.destination.is_some() || has_received(&task_path_of(path, input.prefix_len)))
+        || inputs.any(|input| input.destination.is_some() || has_received(&path.task_path(input.prefix_len)))
 }
 
 /// Removes a file, a symlink or an empty directory. Returns `false` if it stays.

@@ -91,7 +91,7 @@ impl OutputCheck {
             removal_count: 0,
             total_path_bytes: 0,
             // A `--sync` task does not send unchanged outputs, so none of its outputs can be missing.
-            satisfied_outputs: files.outputs.iter().map(|output| files.is_synced || output.is_optional).collect(),
+            satisfied_outputs: files.outputs.iter().map(|output| files.is_synced() || output.is_optional).collect(),
             is_in_cache_section: false,
             pending_undeclared_dir: None,
             first_error: None,
@@ -240,10 +240,10 @@ mod tests {
 
     /// Checks `stream` against the declared `outputs`, three bytes at a time. The pattern `**` stands for `--sync`.
     fn check_stream(outputs: &[&str], stream: &[Vec<u8>]) -> Result<(), OutputCheckError> {
-        let is_synced = outputs == ["**"];
+        let reads = Vec::from_iter((outputs == ["**"]).then_some(titan_spec::batch::Read::Project));
         let outputs =
             outputs.iter().map(|text| DeclaredOutput::new(text.as_bytes(), text.contains('*')).unwrap()).collect();
-        let mut output_check = OutputCheck::new(&TaskFiles { outputs, is_synced, ..TaskFiles::default() }).unwrap();
+        let mut output_check = OutputCheck::new(&TaskFiles { reads, outputs }).unwrap();
         for chunk in stream.concat().chunks(3) {
             output_check.push(chunk);
         }

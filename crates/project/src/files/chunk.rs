@@ -14,9 +14,9 @@ use std::sync::{Arc, Mutex};
 use titan_config::paths;
 use titan_config::values::split::{InputChunk, SplitRules};
 use titan_platform::sync::lock;
-use titan_proto::codec;
 use titan_proto::command::STDIN_CHUNK_PATH;
 use titan_proto::files::{BlobId, ContentSource, FileEntry, FileEntryKind};
+use titan_spec::batch::reads::{ChunkPosition, TaskChunk};
 use titan_spec::paths::FileVersion;
 use titan_store::saved_pipe::overlaps_hole;
 
@@ -24,28 +24,7 @@ use super::InputError;
 use super::contents::{BlobSource, InputListing, InputListingBuilder, hash_range};
 use super::listing::FileStamp;
 
-/// The chunk of a split file that a task reads from stdin.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct TaskChunk {
-    /// The split file, relative to the batch's working directory.
-    pub path: PathBuf,
-    pub position: ChunkPosition,
-}
-
-/// The location of a chunk within its file.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum ChunkPosition {
-    /// A byte range of the file in which Titan saves the data that is piped to its own stdin.
-    RangeInPipedInput(InputChunk),
-    /// A byte range of a regular file, with the file's size and modification time when it was split. Both must still be
-    /// the same when the chunk is read.
-    RangeInFile(InputChunk, FileVersion),
-    /// Chunk number `index` of a file that is divided into `chunk_count` chunks. The byte ranges are computed on first
-    /// use, because an upstream job may have to create the file first.
-    IndexInFile { index: usize, chunk_count: u64, rules: SplitRules },
-}
-
-/// Options for [`TaskChunk::build_listing`].
+/// Options for [`SplitCache::build_listing`].
 #[derive(Debug, Clone, Copy)]
 pub struct ChunkOptions {
     /// Whether the agent runs on this machine, and reads the file directly.
@@ -73,30 +52,19 @@ struct CachedSplit {
     chunks: Arc<[InputChunk]>,
 }
 
-impl TaskChunk {
-    /// Returns a hash that identifies the chunk, given the hash of its whole file.
-    pub fn identity_in(&self, file_hash: BlobId) -> BlobId {
-        let position = match &self.position {
-            ChunkPosition::IndexInFile { index, chunk_count, rules } => codec::encode(&(index, chunk_count, rules)),
-            ChunkPosition::RangeInPipedInput(chunk) | ChunkPosition::RangeInFile(chunk, _) => {
-                codec::encode(&chunk.body)
-            }
-        };
-        BlobId::of_parts([&file_hash.0[..], &position.unwrap_or_default()])
-    }
-
+impl SplitCache {
     /// Builds a listing with two file entries, for the chunk's header and body. Performs blocking I/O.
-    pub fn build_listing(
+    pub(crate) fn build_listing(
         &self,
+        TaskChunk { path, position }: &TaskChunk,
         root: &Path,
-        split_cache: &SplitCache,
         options: ChunkOptions,
     ) -> Result<InputListing, InputError> {
-        let resolved_path: Arc<Path> = paths::resolve_path(root, &self.path).into();
-        let cannot_read = |error| InputError::unreadable(&self.path, error);
+        let resolved_path: Arc<Path> = paths::resolve_path(root, path).into();
+        let cannot_read = |error| InputError::unreadable(path, error);
         let file = File::open(&resolved_path).map_err(cannot_read)?;
         let metadata = file.metadata().map_err(cannot_read)?;
-        let (chunk, stamp) = match &self.position {
+        let (chunk, stamp) = match position {
             ChunkPosition::RangeInPipedInput(chunk) => {
                 // To free disk space, Titan discards piped input by turning its range into a hole in the sparse file.
                 if chunk.body.end > metadata.len() || (!options.is_first_attempt && overlaps_hole(&file, &chunk.body)) {
@@ -105,11 +73,11 @@ impl TaskChunk {
                 (chunk.clone(), None)
             }
             ChunkPosition::RangeInFile(chunk, version) => {
-                version.ensure_unchanged(&self.path, &metadata)?;
+                version.ensure_unchanged(path, &metadata)?;
                 (chunk.clone(), Some(FileStamp::from_metadata(&metadata)))
             }
             ChunkPosition::IndexInFile { index, chunk_count, rules } => {
-                let chunks = split_cache.get_or_split(&self.path, &file, &metadata, rules, *chunk_count)?;
+                let chunks = self.get_or_split(path, &file, &metadata, rules, *chunk_count)?;
                 (chunks[*index].clone(), Some(FileStamp::from_metadata(&metadata)))
             }
         };
@@ -140,9 +108,7 @@ impl TaskChunk {
         }
         Ok(builder.finish())
     }
-}
 
-impl SplitCache {
     fn get_or_split(
         &self,
         path: &Path,

@@ -9,7 +9,7 @@ use std::fs::{self, File};
 use std::io::{self, Read, Seek, SeekFrom};
 use std::ops::Range;
 use std::os::unix::fs::FileExt;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::{Arc, Mutex, OnceLock};
 
 use titan_manager::journal::CommittedContent;
@@ -17,7 +17,6 @@ use titan_platform::sync::lock;
 use titan_proto::codec;
 use titan_proto::files::{BlobId, ContentSource, FileEntry, FileEntryKind, parent_dirs};
 use titan_proto::hash::BlobHasher;
-use titan_proto::id::JobId;
 use titan_spec::paths::path_to_bytes;
 use titan_store::hash::{hash_file, hash_open_file, symlink_content};
 use titan_store::versions::VersionStore;
@@ -44,10 +43,6 @@ pub struct InputListing {
     pub identity: BlobId,
     /// The path and digest of each input. Empty unless `--reuse` needs them.
     pub digests: Vec<(Vec<u8>, FileDigest)>,
-    /// The jobs whose outputs are among the entries.
-    pub producers: BTreeSet<JobId>,
-    /// The absolute paths of the files that are not a predecessor's version.
-    pub unproduced_paths: Vec<PathBuf>,
     /// The cached result of [`Self::encoded_entries`].
     pub(crate) encoded_entries: OnceLock<Option<(BlobId, Arc<[u8]>)>>,
 }
@@ -195,9 +190,9 @@ impl InputHasher {
                     FileEntryKind::Symlink { target } => symlink_content(target),
                     _ => blob.map_or(CommittedContent::Directory, CommittedContent::File),
                 };
-                builder.listing.digests.push((task_path.clone(), FileDigest::new(content, mode)));
+                builder.listing.digests.push((task_path.to_vec(), FileDigest::new(content, mode)));
             }
-            let entry = FileEntry { path: task_path, mode, mtime_ns, kind };
+            let entry = FileEntry { path: task_path.into(), mode, mtime_ns, kind };
             if entry.kind == FileEntryKind::Directory && enclosing_dirs.contains(&entry.path) {
                 builder.listing.entries.push(entry);
             } else {

@@ -7,6 +7,7 @@ use std::sync::LazyLock;
 
 use ignore::gitignore::Gitignore;
 use memchr::memmem;
+use titan_proto::files::LocalPath;
 use titan_spec::batch::{Batch, InputSpec, Job};
 use titan_spec::glob::compile_excludes;
 use titan_spec::paths::path_from_bytes;
@@ -110,7 +111,7 @@ pub(crate) fn check_copies<'a>(
 }
 
 fn local_path(batch: &Batch, file: &InputFile) -> Vec<u8> {
-    super::output_catalog::project_path(&batch.root, &file.local_path)
+    LocalPath::in_project(&batch.root, &file.local_path).to_vec()
 }
 
 /// Returns true if an input of every task of some job names the file.
@@ -118,7 +119,7 @@ fn is_task_input(batch: &Batch, task_path: &[u8]) -> bool {
     batch.jobs.iter().any(|job| {
         let fixed_paths = job.inputs.iter().filter_map(InputSpec::source).filter(|path| !path.has_placeholders());
         let mut inputs = fixed_paths.flat_map(|path| path.inputs(&[], 1, &job.derived.project_dir)).flatten();
-        inputs.any(|input| path_from_bytes(task_path).starts_with(path_from_bytes(&input.local_path)))
+        inputs.any(|input| input.pattern.as_literal().is_some_and(|path| path.encloses(task_path)))
     })
 }
 

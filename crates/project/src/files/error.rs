@@ -3,6 +3,7 @@
 use std::io;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use titan_config::text::format_path_list;
 use titan_config::values::split::format_range;
@@ -70,6 +71,9 @@ pub enum InputError {
     InvalidEnvironment(#[source] Error),
     #[error("cannot store the snapshot of the inputs: {}: {source}", path.display())]
     SnapshotWriteFailed { path: PathBuf, source: io::Error },
+    /// The snapshot of the batch's shared inputs could not be taken.
+    #[error(transparent)]
+    Snapshot(Arc<InputError>),
 }
 
 impl InputError {
@@ -79,6 +83,15 @@ impl InputError {
         match self {
             Self::Missing { path, .. } | Self::UnmatchedGlob(path) => Self::NotUploaded(path),
             other => other,
+        }
+    }
+
+    /// Returns `true` if two inputs have the same path in the task directory.
+    pub fn is_collision(&self) -> bool {
+        if let Self::Snapshot(error) = self {
+            error.is_collision()
+        } else {
+            matches!(self, Self::SameDestination { .. })
         }
     }
 

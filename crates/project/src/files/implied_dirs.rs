@@ -9,7 +9,7 @@ use std::fs::Metadata;
 use std::path::{Path, PathBuf};
 
 use titan_config::paths::resolve_path;
-use titan_proto::files::{FileEntry, FileEntryKind, outside, parent_dirs};
+use titan_proto::files::{FileEntry, FileEntryKind, TaskPath, outside, parent_dirs};
 use titan_spec::paths::{DeclaredOutput, path_from_bytes};
 
 use super::listing::InputFile;
@@ -29,7 +29,7 @@ impl ImpliedDirectories {
             {
                 // The top two levels of the mirror stand for no directory that the user has named.
                 if !outside::is_mirrored(task_path) || parent_dirs(task_path).count() >= 2 {
-                    directories.0.insert(task_path.to_vec(), output.local_path(task_path));
+                    directories.0.insert(task_path.to_vec(), output.local_path(task_path).as_path().to_owned());
                 }
             }
         }
@@ -41,7 +41,7 @@ impl ImpliedDirectories {
     ///
     /// For example, the task path `x/y/f` with the local path `/data/other/y/f` adds only `x/y`, which maps to
     /// `/data/other/y`.
-    pub(crate) fn add_parents(&mut self, task_path: &[u8], local_path: &Path) {
+    pub(crate) fn add_parents(&mut self, task_path: &TaskPath, local_path: &Path) {
         for (task_path, local_path) in parent_dirs(task_path).rev().zip(local_path.ancestors().skip(1)) {
             if self.0.contains_key(task_path) || path_from_bytes(task_path).file_name() != local_path.file_name() {
                 break;
@@ -64,8 +64,13 @@ impl ImpliedDirectories {
         let to_entry = |(task_path, local_path): (Vec<u8>, PathBuf)| {
             let metadata = resolve_path(root, &local_path).metadata().ok().filter(Metadata::is_dir)?;
             let InputFile { task_path, mode, mtime_ns, .. } =
-                InputFile::new(task_path, local_path, &metadata).ok()??;
-            Some(FileEntry { path: task_path, mode: mode & 0o777 | 0o700, mtime_ns, kind: FileEntryKind::Directory })
+                InputFile::new(TaskPath::new(task_path), local_path, &metadata).ok()??;
+            Some(FileEntry {
+                path: task_path.into(),
+                mode: mode & 0o777 | 0o700,
+                mtime_ns,
+                kind: FileEntryKind::Directory,
+            })
         };
         self.0.into_iter().filter(|(task_path, _)| !should_skip(task_path)).filter_map(to_entry).collect()
     }

@@ -31,9 +31,11 @@ use titan_fs::parent_dir;
 use titan_fs::temp_files::is_temp_file_name;
 use titan_manager::journal::FileAttributes;
 use titan_platform::timestamps;
-use titan_proto::files::{is_safe_symlink, outside, parent_dirs, time_from_unix_nanos};
+use titan_proto::files::{
+    LocalPath, LocalPattern, TaskPath, is_safe_symlink, outside, parent_dirs, time_from_unix_nanos,
+};
 use titan_spec::glob::{LocalFiles, expand};
-use titan_spec::paths::{DeclaredInput, path_from_bytes, printable_path, task_path_of};
+use titan_spec::paths::{DeclaredInput, path_from_bytes, printable_path};
 
 use super::InputError;
 use super::companions::existing_journals;
@@ -48,7 +50,7 @@ const COARSE_CTIME_RESOLUTION_NS: i64 = 2_000_000_000;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct InputFile {
     /// The path relative to the task directory.
-    pub task_path: Vec<u8>,
+    pub task_path: TaskPath,
     /// The absolute path on this machine.
     pub local_path: PathBuf,
     pub mode: u32,
@@ -84,7 +86,7 @@ enum ExternalSymlinkPolicy {
 impl InputFile {
     /// Creates an input file from `metadata`, reading the target if it is a symlink. Returns `None` for a special file,
     /// such as a socket.
-    pub(super) fn new(task_path: Vec<u8>, local_path: PathBuf, metadata: &Metadata) -> io::Result<Option<Self>> {
+    pub(super) fn new(task_path: TaskPath, local_path: PathBuf, metadata: &Metadata) -> io::Result<Option<Self>> {
         let kind = if metadata.is_dir() {
             InputFileKind::Directory
         } else if metadata.is_symlink() {
@@ -162,15 +164,18 @@ const RESCAN_DELAY: Duration = Duration::from_millis(5);
 /// contents.
 ///
 /// Fails if an input is missing or cannot be uploaded, or if two named inputs have the same task path.
-pub fn list(root: &Path, inputs: &[DeclaredInput]) -> Result<Vec<InputFile>, InputError> {
-    scan(root, inputs, &|_| false).map(|scan| scan.files)
+pub fn list<'i>(
+    root: &Path,
+    inputs: impl IntoIterator<Item = &'i DeclaredInput>,
+) -> Result<Vec<InputFile>, InputError> {
+    scan(root, &Vec::from_iter(inputs.into_iter().cloned()), &|_| false).map(|scan| scan.files)
 }
 
 /// The result of listing inputs.
 pub struct InputScan {
     pub files: Vec<InputFile>,
     /// The task paths at which several directories or globs have different files. The last declaration wins.
-    pub contested_paths: Vec<Vec<u8>>,
+    pub contested_paths: Vec<TaskPath>,
 }
 
 /// Selects the local paths that a scan skips.
@@ -198,7 +203,7 @@ pub fn scan_without_transient_files(
     is_hidden: PathFilter<'_>,
     scan_interval: Duration,
 ) -> Result<InputScan, InputError> {
-    let initial_paths: BTreeSet<Vec<u8>> =
+    let initial_paths: BTreeSet<TaskPath> =
         scan(root, inputs, is_hidden)?.files.into_iter().map(|file| file.task_path).collect();
     thread::sleep(scan_interval);
     let mut current = scan(root, inputs, is_hidden)?;
@@ -222,11 +227,8 @@ fn retry_scan<T>(mut scan: impl FnMut() -> Result<T, InputError>) -> Result<T, I
 pub fn resolve_inputs(root: &Path, inputs: &[DeclaredInput]) -> Result<Vec<PathBuf>, InputError> {
     let mut resolved_paths = Vec::new();
     for input in inputs {
-        resolved_paths.extend(
-            find_matched_paths(root, input)?
-                .iter()
-                .map(|matched_path| resolve_path(root, path_from_bytes(matched_path))),
-        );
+        resolved_paths
+            .extend(find_matched_paths(root, input)?.iter().map(|matched_path| resolve_path(root, matched_path)));
     }
     Ok(resolved_paths
         .iter()
@@ -246,17 +248,18 @@ fn scan_once(
         InputWalker { is_hidden, symlink_policy, files: BTreeMap::new(), contested_paths: BTreeSet::new() };
     for input in inputs {
         for matched_path in find_matched_paths(root, input)? {
-            let task_path = task_path_for_match(input, &matched_path);
+            let task_path = input.task_path_of_match(&matched_path);
             // A symlink that the user declared directly is followed.
-            let canonical_path = fs::canonicalize(resolve_path(root, OsStr::from_bytes(&matched_path)));
-            let canonical_path = canonical_path.map_err(|error| to_input_error(&matched_path, error, input.is_glob))?;
+            let canonical_path = fs::canonicalize(resolve_path(root, &matched_path));
+            let canonical_path =
+                canonical_path.map_err(|error| to_input_error(&matched_path, error, input.pattern.is_glob()))?;
             for (suffix, db_journal) in existing_journals(&canonical_path) {
                 // A database is sent with its journal files, such as `a.db-wal`. Those can disappear at any time, so
                 // treat them as discovered: a missing one then restarts the scan instead of failing it.
                 walker.add_recursively(
                     &db_journal,
-                    &[&matched_path, suffix].concat(),
-                    [&task_path, suffix].concat(),
+                    &LocalPath::new([&matched_path, suffix].concat()),
+                    TaskPath::new([&task_path, suffix].concat()),
                     /* was_discovered */ true,
                 )?;
             }
@@ -264,7 +267,7 @@ fn scan_once(
                 &canonical_path,
                 &matched_path,
                 task_path,
-                /* was_discovered */ input.is_glob,
+                /* was_discovered */ input.pattern.is_glob(),
             )?;
         }
     }
@@ -281,23 +284,6 @@ pub fn count_files_and_bytes(files: &[InputFile]) -> (usize, u64) {
     (sizes.clone().count(), sizes.sum())
 }
 
-/// Returns the task path for `matched_path`, one of the paths that `input` matches. If the matched path is
-/// `/data/in/a.csv`, the result is:
-///
-/// - `in/a.csv` if the input was declared as `/data/./in/*.csv`, and has no destination;
-/// - `dest` if the input is a literal path with the destination `dest`;
-/// - `dest/a.csv` if the input is a glob with the destination `dest`.
-pub(super) fn task_path_for_match(input: &DeclaredInput, matched_path: &[u8]) -> Vec<u8> {
-    match &input.destination {
-        None => task_path_of(matched_path, input.prefix_len).into_owned(),
-        Some(task_path) if !input.is_glob => task_path.clone(),
-        Some(directory) => {
-            let name_start = matched_path.iter().rposition(|byte| *byte == b'/').map_or(0, |slash| slash + 1);
-            [directory, &b"/"[..], &matched_path[name_start..]].concat()
-        }
-    }
-}
-
 fn to_input_error(matched_path: &[u8], error: io::Error, was_discovered: bool) -> InputError {
     match error.kind() {
         io::ErrorKind::NotFound => InputError::Missing { path: printable_path(matched_path), was_discovered },
@@ -307,20 +293,23 @@ fn to_input_error(matched_path: &[u8], error: io::Error, was_discovered: bool) -
 
 /// Returns the matched paths of `input`: the path itself if it is literal, or all matches if it is a glob. An
 /// optional input may have none.
-fn find_matched_paths(root: &Path, input: &DeclaredInput) -> Result<Vec<Vec<u8>>, InputError> {
-    if !input.is_glob {
-        // A dangling symlink is a mistake, and not an absent file.
-        let metadata = || resolve_path(root, path_from_bytes(&input.local_path)).symlink_metadata();
-        let is_skipped = input.is_optional && metadata().is_err_and(|error| error.kind() == io::ErrorKind::NotFound);
-        return Ok(if is_skipped { Vec::new() } else { vec![input.local_path.clone()] });
+fn find_matched_paths(root: &Path, input: &DeclaredInput) -> Result<Vec<LocalPath>, InputError> {
+    match &input.pattern {
+        LocalPattern::Literal(path) => {
+            // A dangling symlink is a mistake, and not an absent file.
+            let metadata = || resolve_path(root, path).symlink_metadata();
+            let is_skipped =
+                input.is_optional() && metadata().is_err_and(|error| error.kind() == io::ErrorKind::NotFound);
+            Ok(if is_skipped { Vec::new() } else { vec![path.clone()] })
+        }
+        LocalPattern::Glob(glob) => {
+            let matches = expand(&LocalFiles(root), glob)?;
+            if matches.is_empty() && !input.is_optional() {
+                return Err(InputError::UnmatchedGlob(printable_path(glob)));
+            }
+            Ok(matches.into_iter().map(LocalPath::new).collect())
+        }
     }
-    // Each match starts with the same `input.prefix_len` bytes as the pattern, such as `/data/`, so
-    // `task_path_for_match` can strip that many bytes from it.
-    let matches = expand(&LocalFiles(root), &input.local_path)?;
-    if matches.is_empty() && !input.is_optional {
-        return Err(InputError::UnmatchedGlob(printable_path(&input.local_path)));
-    }
-    Ok(matches)
 }
 
 /// Collects the files of one scan.
@@ -328,8 +317,8 @@ struct InputWalker<'a> {
     is_hidden: PathFilter<'a>,
     symlink_policy: ExternalSymlinkPolicy,
     /// The files found so far, by task path, each with its matched path if it was declared directly.
-    files: BTreeMap<Vec<u8>, (InputFile, Option<Vec<u8>>)>,
-    contested_paths: BTreeSet<Vec<u8>>,
+    files: BTreeMap<TaskPath, (InputFile, Option<LocalPath>)>,
+    contested_paths: BTreeSet<TaskPath>,
 }
 
 impl InputWalker<'_> {
@@ -340,11 +329,11 @@ impl InputWalker<'_> {
     fn add_recursively(
         &mut self,
         path: &Path,
-        matched_path: &[u8],
-        task_path: Vec<u8>,
+        matched_path: &LocalPath,
+        task_path: TaskPath,
         was_discovered: bool,
     ) -> Result<(), InputError> {
-        if (self.is_hidden)(path) || (self.is_hidden)(path_from_bytes(matched_path)) {
+        if (self.is_hidden)(path) || (self.is_hidden)(matched_path.as_path()) {
             return Ok(());
         }
         let to_error = |error| to_input_error(matched_path, error, was_discovered);
@@ -360,14 +349,11 @@ impl InputWalker<'_> {
         if file.kind == InputFileKind::Directory {
             for entry in fs::read_dir(path).map_err(to_error)? {
                 let name = entry.map_err(to_error)?.file_name();
-                let child_path = |parent: &[u8]| {
-                    if parent.is_empty() { name.as_bytes().to_vec() } else { [parent, b"/", name.as_bytes()].concat() }
-                };
                 if !is_temp_file_name(name.as_bytes()) {
                     self.add_recursively(
                         &path.join(&name),
-                        &child_path(matched_path),
-                        child_path(&file.task_path),
+                        &matched_path.join(name.as_bytes()),
+                        file.task_path.join(name.as_bytes()),
                         /* was_discovered */ true,
                     )?;
                 }
@@ -377,18 +363,17 @@ impl InputWalker<'_> {
         if file.task_path.is_empty() {
             return Ok(());
         }
-        self.insert(file, (!was_discovered).then(|| matched_path.to_vec()))
+        self.insert(file, (!was_discovered).then(|| matched_path.clone()))
     }
 
     /// Adds one file. One that has a `name`, because it was declared directly, takes precedence over one without.
-    fn insert(&mut self, file: InputFile, name: Option<Vec<u8>>) -> Result<(), InputError> {
+    fn insert(&mut self, file: InputFile, name: Option<LocalPath>) -> Result<(), InputError> {
         if let Some((earlier, earlier_name)) = self.files.get(&file.task_path) {
             let are_directories = [earlier, &file].iter().all(|file| file.kind == InputFileKind::Directory);
             let is_conflict = !are_directories && earlier.local_path != file.local_path;
             match (earlier_name, &name) {
                 (Some(first), Some(second)) if is_conflict => {
-                    let [first, second, destination] =
-                        [first, second, &file.task_path].map(|path| printable_path(path));
+                    let [first, second, destination] = [&first[..], second, &file.task_path].map(printable_path);
                     return Err(InputError::SameDestination { first, second, destination });
                 }
                 (Some(_), None) if !are_directories => return Ok(()),
@@ -423,7 +408,7 @@ mod tests {
 
     fn task_paths(root: &Path, input: DeclaredInput) -> Result<Vec<String>, String> {
         let files = list(root, &[input]).map_err(|error| error.to_string())?;
-        Ok(files.into_iter().map(|file| String::from_utf8(file.task_path).unwrap()).collect())
+        Ok(files.into_iter().map(|file| String::from_utf8(file.task_path.into()).unwrap()).collect())
     }
 
     fn literal(path: &str) -> DeclaredInput {
@@ -514,7 +499,7 @@ mod tests {
         symlink("c.txt", root.join("d/link")).unwrap();
         symlink("/etc/passwd", root.join("named")).unwrap();
         let files = list(root, &[literal("d")]).unwrap();
-        let link = files.iter().find(|file| file.task_path == b"d/link").unwrap();
+        let link = files.iter().find(|file| file.task_path == "d/link".into()).unwrap();
         assert_eq!(link.kind, InputFileKind::Symlink { target: b"c.txt".to_vec() });
         let files = list(root, &[literal("named")]).unwrap();
         assert!(matches!(files[0].kind, InputFileKind::File { .. }));

@@ -1,14 +1,14 @@
 //! Determines which files could be declared outputs of a batch's jobs, in this run or in one with other rows.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::{Component, Path, PathBuf};
+use std::path::Path;
 
 use titan_config::paths::resolve_path;
 use titan_config::templates::{Placeholder, Template};
-use titan_proto::files::{OutputPattern, escape_glob, has_glob, parent_dirs, unescape_glob};
+use titan_proto::files::{LocalPath, LocalPattern, escape_glob, has_glob, parent_dirs, unescape_glob};
 use titan_proto::id::JobId;
 use titan_spec::batch::{Job, PathTemplate};
-use titan_spec::paths::{DeclaredOutput, path_from_bytes, path_to_bytes};
+use titan_spec::paths::{DeclaredOutput, path_from_bytes};
 
 /// Maximum number of rows per job from which patterns are derived.
 const MAX_SAMPLED_ROWS: u64 = 100_000;
@@ -16,7 +16,7 @@ const MAX_SAMPLED_ROWS: u64 = 100_000;
 #[derive(Debug, Default)]
 pub struct OutputCatalog {
     /// For the part of each pattern that has no wildcards: the rest of the pattern, which may be empty, and the job.
-    patterns: BTreeMap<Vec<u8>, BTreeSet<(Vec<u8>, JobId)>>,
+    patterns: BTreeMap<LocalPath, BTreeSet<(LocalPattern, JobId)>>,
 }
 
 impl OutputCatalog {
@@ -44,7 +44,7 @@ impl OutputCatalog {
                 .iter()
                 .flat_map(|pattern| DeclaredOutput::new(&job.derived.project_dir.relativize(pattern, true), true))
             {
-                catalog.add(&output.local_pattern(), id, root);
+                catalog.add(&output.local_glob(), id, root);
             }
         }
         catalog
@@ -60,7 +60,8 @@ impl OutputCatalog {
             _ => path.canonicalize(),
         };
         for path in canonical_path.into_iter().chain([path]) {
-            self.patterns.entry(project_path(root, &path)).or_default().insert((rest.join(&b'/'), job));
+            let rest = LocalPattern::from_glob(&rest.join(&b'/'));
+            self.patterns.entry(LocalPath::in_project(root, path)).or_default().insert((rest, job));
         }
     }
 
@@ -70,17 +71,9 @@ impl OutputCatalog {
         let project_dir = (!path.starts_with(b"/")).then_some(&b""[..]);
         for prefix in project_dir.into_iter().chain(parent_dirs(path).filter(|dir| !dir.is_empty())).chain([path]) {
             let rest = path[prefix.len()..].trim_prefix(b"/");
-            let covers = |pattern: &Vec<u8>| {
-                pattern.is_empty() || OutputPattern { text: pattern.clone(), is_glob: true }.covers(rest)
-            };
-            jobs.extend(
-                self.patterns
-                    .get(prefix)
-                    .into_iter()
-                    .flatten()
-                    .filter(|(pattern, _)| covers(pattern))
-                    .map(|(_, job)| *job),
-            );
+            let patterns = self.patterns.get(prefix).into_iter().flatten();
+            let covers_rest = |pattern: &LocalPattern| pattern.text().is_empty() || pattern.covers_output(rest);
+            jobs.extend(patterns.filter(|(pattern, _)| covers_rest(pattern)).map(|(_, job)| *job));
         }
         jobs
     }
@@ -107,10 +100,4 @@ fn generalize(output: &Template, values: &[Vec<u8>], task_number: u64) -> Vec<u8
         });
         wildcards.collect::<Vec<_>>().join(&b'/')
     })
-}
-
-/// Gives a local path a single spelling: relative to `root` if it is below it, and without `.` components.
-pub(crate) fn project_path(root: &Path, path: &Path) -> Vec<u8> {
-    let components = path.trim_prefix(root).components();
-    path_to_bytes(&components.filter(|component| *component != Component::CurDir).collect::<PathBuf>()).to_vec()
 }

@@ -7,13 +7,12 @@ use std::io;
 use std::path::Path;
 
 use titan_config::paths::resolve_path;
-use titan_proto::files::parent_dirs;
+use titan_proto::files::{LocalPath, TaskPath, parent_dirs};
 use titan_proto::id::JobId;
 use titan_spec::glob::FileTree;
-use titan_spec::paths::{path_from_bytes, path_to_bytes};
+use titan_spec::paths::path_from_bytes;
 
 use super::contents::InputHasher;
-use super::output_catalog::project_path;
 use super::version_file::input_file_for_version;
 use super::version_index::{OutputVersion, VersionIndex};
 
@@ -21,8 +20,8 @@ pub struct OutputTree<'a> {
     root: &'a Path,
     hasher: &'a InputHasher,
     /// The names in each directory, and whether they are directories. Lacks the inputs that tasks left unchanged.
-    directories: BTreeMap<Vec<u8>, BTreeMap<Vec<u8>, bool>>,
-    files: BTreeMap<Vec<u8>, OutputVersion>,
+    directories: BTreeMap<LocalPath, BTreeMap<Vec<u8>, bool>>,
+    files: BTreeMap<LocalPath, OutputVersion>,
 }
 
 impl<'a> OutputTree<'a> {
@@ -48,19 +47,19 @@ impl<'a> OutputTree<'a> {
 
     fn add_entry(&mut self, path: &[u8], is_dir: bool) {
         if is_dir {
-            self.directories.entry(path.to_vec()).or_default();
+            self.directories.entry(LocalPath::new(path)).or_default();
         }
         let path = path_from_bytes(path);
         if let Some((parent, name)) = path.parent().zip(path.file_name()) {
             self.directories
-                .entry(path_to_bytes(parent).to_vec())
+                .entry(LocalPath::from_path(parent))
                 .or_default()
                 .insert(name.as_encoded_bytes().to_vec(), is_dir);
         }
     }
 
-    fn normalize(&self, path: &[u8]) -> Vec<u8> {
-        project_path(self.root, path_from_bytes(path))
+    fn normalize(&self, path: &[u8]) -> LocalPath {
+        LocalPath::in_project(self.root, path_from_bytes(path))
     }
 }
 
@@ -87,9 +86,9 @@ impl FileTree for OutputTree<'_> {
         let version = self.files.get(&path).ok_or_else(not_produced)?;
         let committed_path = version.committed_path(&path);
         if version.content.is_symlink() {
-            return File::open(resolve_path(self.root, path_from_bytes(committed_path)));
+            return File::open(resolve_path(self.root, committed_path));
         }
-        let file = input_file_for_version(&path, self.root, committed_path, version, self.hasher);
+        let file = input_file_for_version(&TaskPath::default(), self.root, committed_path, version, self.hasher);
         File::open(file.map_err(io::Error::other)?.local_path)
     }
 }

@@ -20,9 +20,9 @@ use titan_blobs::database::is_database;
 use titan_config::encoding::decode_bom;
 use titan_fs::parent_dir;
 use titan_fs::temp_files::is_temp_file_name;
-use titan_proto::files::{CACHE_MARKER_FILES, has_glob, is_cache_or_git_name, parent_dirs};
+use titan_proto::files::{CACHE_MARKER_FILES, LocalPath, TaskPath, has_glob, is_cache_or_git_name, parent_dirs};
 use titan_spec::glob::compile_excludes;
-use titan_spec::paths::{DeclaredInput, path_from_bytes, path_to_bytes, printable_path};
+use titan_spec::paths::{DeclaredInput, InputKind, path_from_bytes, path_to_bytes, printable_path};
 
 use super::credentials::is_python_module;
 use super::git::{CaseSensitivity, GitError, GitRepository, PathSet, translate_pattern};
@@ -43,7 +43,7 @@ pub struct SharedFiles {
     /// for everything below it.
     pub unsent_paths: Vec<Vec<u8>>,
     /// The task paths of the files that are sent although the user has not named them and git does not track them.
-    pub unnamed_paths: BTreeSet<Vec<u8>>,
+    pub unnamed_paths: BTreeSet<TaskPath>,
     /// The directories that have contents locally but arrive without any file, each with a trailing slash.
     pub emptied_dirs: Vec<Vec<u8>>,
     /// The error if git failed to list its tracked files. In that case, git's ignore patterns apply to tracked files
@@ -67,7 +67,7 @@ pub(crate) fn list_shared_files(
         None => ProjectListing::default(),
     };
     let (packages, named_inputs): (Vec<_>, Vec<_>) =
-        declared_inputs.iter().cloned().partition(|input| input.is_package);
+        declared_inputs.iter().cloned().partition(|input| input.kind == InputKind::Package);
     let mut declared_files = Vec::new();
     for package in &packages {
         declared_files.extend(list_package(root, package, &exclude_matcher, titan_dirs, &mut unnamed_paths)?);
@@ -84,7 +84,7 @@ pub(crate) fn list_shared_files(
                 files.remove(parent);
             }
         }
-        files.insert(file.task_path.clone(), file);
+        files.insert(file.task_path.to_vec(), file);
     }
     // Declared inputs are sent even if they are ignored, so remove them from `unsent_paths`. A directory such as
     // `data/` counts as sent if any path below it is.
@@ -107,10 +107,10 @@ fn list_package(
     package: &DeclaredInput,
     exclude_matcher: &Gitignore,
     titan_dirs: &[PathBuf],
-    unnamed_paths: &mut BTreeSet<Vec<u8>>,
+    unnamed_paths: &mut BTreeSet<TaskPath>,
 ) -> Result<Vec<InputFile>, InputError> {
     let mut files = list_allowing_external_symlinks(root, std::slice::from_ref(package))?;
-    let path = root.join(path_from_bytes(&package.local_path));
+    let path = root.join(path_from_bytes(package.pattern.text()));
     if !path.is_dir() {
         return Ok(files);
     }
@@ -133,7 +133,7 @@ fn list_package(
 struct ProjectListing {
     files: BTreeMap<Vec<u8>, InputFile>,
     unsent_paths: Vec<Vec<u8>>,
-    unnamed_paths: BTreeSet<Vec<u8>>,
+    unnamed_paths: BTreeSet<TaskPath>,
     git_error: Option<GitError>,
 }
 
@@ -299,8 +299,9 @@ impl ProjectWalker {
         rules: &IgnoreRules,
     ) -> SyncDecision {
         // The journal of a database, such as `a.db-wal`, is sent exactly if the database is. Either alone loses rows.
-        let path =
-            companions::database_path(path).filter(|database| !is_directory && is_database(database)).unwrap_or(path);
+        let database = companions::database_path(path_to_bytes(path));
+        let database = database.filter(|database| !is_directory && is_database(database.as_path()));
+        let path = database.as_ref().map_or(path, LocalPath::as_path);
         let task_path = self.task_path_of(path);
         let name = path.file_name().unwrap_or_default().as_bytes();
         let is_titan_file = is_temp_file_name(name) || (is_directory && self.titan_dirs.iter().any(|dir| dir == path));
@@ -351,7 +352,7 @@ impl ProjectWalker {
         let is_placeholder =
             !is_visited && is_directory && matches!(decision, SyncDecision::GitIgnored | SyncDecision::TitanIgnored);
         let read_input_file =
-            || entry.metadata().and_then(|metadata| InputFile::new(task_path.to_vec(), path.clone(), &metadata));
+            || entry.metadata().and_then(|metadata| InputFile::new(TaskPath::new(task_path), path.clone(), &metadata));
         let file = if is_visited || is_placeholder {
             self.none_if_not_found(&path, read_input_file())?.flatten()
         } else {
@@ -361,7 +362,7 @@ impl ProjectWalker {
             self.listing.unsent_paths.push([task_path, if is_directory { b"/" } else { b"" }].concat());
         }
         if file.is_some() && !is_directory && !self.tracked_paths.contains(task_path) {
-            self.listing.unnamed_paths.insert(task_path.to_vec());
+            self.listing.unnamed_paths.insert(TaskPath::new(task_path));
         }
         // Give the owner full access to a placeholder, so that the task can write to it.
         let placeholder_mode_bits = if is_placeholder { 0o700 } else { 0 };

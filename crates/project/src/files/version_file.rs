@@ -5,8 +5,8 @@ use std::path::{Path, PathBuf};
 
 use titan_config::paths::resolve_path;
 use titan_manager::journal::{CommittedContent, FileAttributes};
-use titan_proto::files::FileEntry;
-use titan_spec::paths::{path_from_bytes, printable_path};
+use titan_proto::files::{FileEntry, LocalPath, TaskPath};
+use titan_spec::paths::printable_path;
 
 use super::InputError;
 use super::contents::InputHasher;
@@ -18,11 +18,11 @@ fn input_file_without_source(
     FileEntry { path: task_path, mode, mtime_ns, .. }: FileEntry,
     kind: InputFileKind,
 ) -> InputFile {
-    InputFile { task_path, local_path: PathBuf::new(), mode, mtime_ns, kind }
+    InputFile { task_path: TaskPath::new(task_path), local_path: PathBuf::new(), mode, mtime_ns, kind }
 }
 
 /// Returns an entry that makes the agent omit the shared input at `task_path`.
-pub(super) fn removal_entry(task_path: &[u8]) -> InputFile {
+pub(crate) fn removal_entry(task_path: &[u8]) -> InputFile {
     input_file_without_source(FileEntry::directory(task_path.to_vec()).into_removal(), InputFileKind::Directory)
 }
 
@@ -30,15 +30,15 @@ pub(super) fn removal_entry(task_path: &[u8]) -> InputFile {
 ///
 /// The copy in the batch's version store is preferred. Without one, the file is read at its committed path, where the
 /// user may have edited it.
-pub(super) fn input_file_for_version(
-    task_path: &[u8],
+pub(crate) fn input_file_for_version(
+    task_path: &TaskPath,
     root: &Path,
-    committed_path: &[u8],
+    committed_path: &LocalPath,
     version: &OutputVersion,
     hasher: &InputHasher,
 ) -> Result<InputFile, InputError> {
     let to_input_file = |path: &Path, metadata: std::io::Result<fs::Metadata>| {
-        let file = metadata.and_then(|metadata| InputFile::new(task_path.to_vec(), path.to_owned(), &metadata));
+        let file = metadata.and_then(|metadata| InputFile::new(task_path.clone(), path.to_owned(), &metadata));
         file.map_err(|error| InputError::unreadable(path, error))?
             .ok_or_else(|| InputError::ChangedDuringUpload(path.to_owned()))
     };
@@ -46,7 +46,7 @@ pub(super) fn input_file_for_version(
         Some(FileAttributes { mode, mtime_ns }) => InputFile { mode, mtime_ns, ..file },
         None => file,
     };
-    let local_path = &resolve_path(root, path_from_bytes(committed_path));
+    let local_path = &resolve_path(root, committed_path);
     let default_entry = FileEntry::directory(task_path.to_vec());
     if version.is_absent_file() {
         return Err(InputError::AbsentTemporary(printable_path(committed_path)));

@@ -7,7 +7,6 @@
 //! A task's *predecessors* are the tasks that it depends on, directly or indirectly, and its *successors* are those
 //! that depend on it. All other tasks are *independent* of it.
 
-use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::iter;
 use std::ops::RangeInclusive;
@@ -18,19 +17,14 @@ use titan_manager::journal::{
     CommittedContent, CommittedFile, FileAttributes, OutputCaveat, OutputNote, OutputNoteKind, RecoveredState,
 };
 use titan_platform::sync::lock;
-use titan_proto::files::BlobId;
+use titan_proto::files::{BlobId, LocalPath, LocalPattern, TaskPath};
 use titan_proto::id::{JobId, TaskId};
 use titan_spec::order::{TaskOrder, TaskSet};
-use titan_spec::paths::task_path_of;
-use titan_spec::paths::{path_from_bytes, path_to_bytes};
 
 use super::inode_index::InodeIndex;
 
 const MIN_TASK_ID: TaskId = TaskId { job: JobId(0), index: 0 };
 const MAX_TASK_ID: TaskId = TaskId { job: JobId(u32::MAX), index: u32::MAX };
-
-/// A local path. It is reference-counted, because several maps use it as a key.
-pub(crate) type PathKey = Arc<[u8]>;
 
 /// A shared handle to the [`VersionIndex`] of a batch.
 #[derive(Debug, Clone, Default)]
@@ -42,26 +36,26 @@ pub struct VersionIndex {
     /// The dependencies between tasks.
     pub order: TaskOrder,
     /// Each task's version of each path. The key is the original path, even if the file was saved under another name.
-    versions_by_path: BTreeMap<(PathKey, TaskId), OutputVersion>,
+    versions_by_path: BTreeMap<(LocalPath, TaskId), OutputVersion>,
     /// The paths of which each task has a version.
-    paths_by_task: BTreeMap<TaskId, Vec<PathKey>>,
+    paths_by_task: BTreeMap<TaskId, Vec<LocalPath>>,
     /// The mode and modification time with which each task wrote each path.
-    attributes_by_task: BTreeMap<(TaskId, PathKey), FileAttributes>,
+    attributes_by_task: BTreeMap<(TaskId, LocalPath), FileAttributes>,
     /// The path, content hash and author of every file or symlink that has been committed, including replaced ones.
-    content_history: BTreeSet<(PathKey, BlobId, Option<TaskId>)>,
+    content_history: BTreeSet<(LocalPath, BlobId, Option<TaskId>)>,
     /// The journal's notes about outputs that were saved under another name, or could not be written to the project.
-    pub(crate) renamed_or_blocked_notes: BTreeMap<(TaskId, PathKey), OutputNoteKind>,
-    absent_outputs: BTreeSet<(TaskId, PathKey)>,
+    pub(crate) renamed_or_blocked_notes: BTreeMap<(TaskId, LocalPath), OutputNoteKind>,
+    absent_outputs: BTreeSet<(TaskId, LocalPath)>,
     /// The tasks that have committed each pattern as [`CommittedContent::Omitted`].
-    omitting_tasks: BTreeMap<PathKey, BTreeSet<TaskId>>,
+    omitting_tasks: BTreeMap<LocalPattern, BTreeSet<TaskId>>,
     /// The keys of `omitting_tasks`, in the order of their first commits.
-    pub(super) omitted_patterns: Vec<PathKey>,
+    pub(crate) omitted_patterns: Vec<LocalPattern>,
     /// The warnings for the user about each path, with the last task that caused each one.
-    pub(crate) caveats: BTreeMap<(OutputCaveat, PathKey), TaskId>,
+    pub(crate) caveats: BTreeMap<(OutputCaveat, LocalPath), TaskId>,
     /// The warnings about old inputs, which name every job that got the file.
-    pub(crate) old_inputs: BTreeSet<(OutputCaveat, PathKey, JobId)>,
+    pub(crate) old_inputs: BTreeSet<(OutputCaveat, LocalPath, JobId)>,
     /// Paths at which the outputs of two tasks have conflicted.
-    task_conflict_paths: BTreeSet<PathKey>,
+    task_conflict_paths: BTreeSet<LocalPath>,
     inode_index: InodeIndex,
 }
 
@@ -71,10 +65,10 @@ pub struct OutputVersion {
     pub task: TaskId,
     /// Number of leading bytes to strip from the local path to get the path in the task directory. For example, it is 6
     /// if the task's `x/y` was committed as `/data/x/y`.
-    pub(super) prefix_len: u32,
+    pub(crate) prefix_len: u32,
     pub content: CommittedContent,
     pub location: VersionLocation,
-    pub(super) attributes: Option<FileAttributes>,
+    pub(crate) attributes: Option<FileAttributes>,
 }
 
 /// Where a version is, relative to the project.
@@ -84,7 +78,7 @@ pub enum VersionLocation {
     AtOriginalPath,
     /// In the project, but under another name because of a conflict: `out/log.k3f9-2.txt` instead of `out/log.txt`, for
     /// example.
-    AtAlternatePath(PathKey),
+    AtAlternatePath(LocalPath),
     /// Not in the project, because an existing file obstructs its path.
     Blocked,
     /// Not in the project, because the file belongs to a cache directory such as `target/`. Those directories are only
@@ -113,7 +107,7 @@ impl SharedVersionIndex {
         let withdrawn_files = recovered.withdrawn_files.iter();
         index
             .content_history
-            .extend(withdrawn_files.filter_map(|file| Some((file.path[..].into(), file.content.blob()?, None))));
+            .extend(withdrawn_files.filter_map(|file| Some((file.path.clone(), file.content.blob()?, None))));
         for note in recovered.output_notes.values().flatten() {
             index.add_note(note);
         }
@@ -129,7 +123,7 @@ impl SharedVersionIndex {
 }
 
 impl OutputVersion {
-    pub(super) fn is_in_cache_directory(&self) -> bool {
+    pub(crate) fn is_in_cache_directory(&self) -> bool {
         self.location == VersionLocation::InCacheDirectory
     }
 
@@ -139,8 +133,8 @@ impl OutputVersion {
     }
 
     /// Returns the path at which the task wrote this version of the local `path`.
-    pub(crate) fn task_path<'a>(&self, path: &'a [u8]) -> Cow<'a, [u8]> {
-        task_path_of(path, self.prefix_len as usize)
+    pub(crate) fn task_path(&self, path: &LocalPath) -> TaskPath {
+        path.task_path(self.prefix_len as usize)
     }
 
     pub fn is_in_project(&self) -> bool {
@@ -149,7 +143,7 @@ impl OutputVersion {
 
     /// Returns the local path at which this version was committed: its alternate path if it has one, and otherwise
     /// `original_path`.
-    pub fn committed_path<'a>(&'a self, original_path: &'a [u8]) -> &'a [u8] {
+    pub fn committed_path<'a>(&'a self, original_path: &'a LocalPath) -> &'a LocalPath {
         if let VersionLocation::AtAlternatePath(alternate_path) = &self.location {
             alternate_path
         } else {
@@ -163,7 +157,7 @@ impl VersionIndex {
     ///
     /// Returns `false` if the note is redundant, and need not be journaled.
     pub fn add_note(&mut self, OutputNote { task, path, kind }: &OutputNote) -> bool {
-        let path = PathKey::from(&path[..]);
+        let path = path.clone();
         match *kind {
             OutputNoteKind::Caveat(caveat @ (OutputCaveat::OldInput | OutputCaveat::PossiblyOldInput)) => {
                 return self.old_inputs.insert((caveat, path, task.job));
@@ -176,7 +170,7 @@ impl VersionIndex {
                 return self.attributes_by_task.insert((*task, path), attributes) != Some(attributes);
             }
             OutputNoteKind::Absent => {
-                if let Some(version) = self.versions_by_path.get_mut(&(PathKey::clone(&path), *task)) {
+                if let Some(version) = self.versions_by_path.get_mut(&(path.clone(), *task)) {
                     version.location = VersionLocation::Absent;
                 }
                 return self.absent_outputs.insert((*task, path));
@@ -191,10 +185,10 @@ impl VersionIndex {
                 );
             }
             OutputNoteKind::Renamed { other_task, .. } => {
-                self.task_conflict_paths.extend(other_task.map(|_| PathKey::clone(&path)));
+                self.task_conflict_paths.extend(other_task.map(|_| path.clone()));
             }
             OutputNoteKind::Blocked { prefix_len, content, .. } => {
-                self.insert_version(PathKey::clone(&path), *task, prefix_len, content, VersionLocation::Blocked);
+                self.insert_version(path.clone(), *task, prefix_len, content, VersionLocation::Blocked);
             }
         }
         self.renamed_or_blocked_notes.insert((*task, path), kind.clone()).is_none()
@@ -204,33 +198,32 @@ impl VersionIndex {
     pub fn add_files(&mut self, task: TaskId, files: &[CommittedFile]) {
         let notes = self
             .renamed_or_blocked_notes
-            .range((task, PathKey::default())..)
+            .range((task, LocalPath::default())..)
             .take_while(|((note_task, _), _)| *note_task == task);
         // For each output that was saved under another name, map the alternate path to the original path.
-        let original_paths: BTreeMap<Vec<u8>, PathKey> = notes
+        let original_paths: BTreeMap<LocalPath, LocalPath> = notes
             .filter_map(|((_, path), note)| match note {
-                OutputNoteKind::Renamed { saved_as, .. } => Some((saved_as.clone(), PathKey::clone(path))),
+                OutputNoteKind::Renamed { saved_as, .. } => Some((saved_as.clone(), path.clone())),
                 _ => None,
             })
             .collect();
         for &CommittedFile { ref path, prefix_len, content } in files {
-            let committed_path = PathKey::from(&path[..]);
             if content == CommittedContent::Omitted {
-                if !self.omitting_tasks.contains_key(&committed_path) {
-                    self.omitted_patterns.push(PathKey::clone(&committed_path));
+                let pattern = LocalPattern::from_glob(path);
+                if !self.omitting_tasks.contains_key(&pattern) {
+                    self.omitted_patterns.push(pattern.clone());
                 }
-                self.omitting_tasks.entry(committed_path).or_default().insert(task);
+                self.omitting_tasks.entry(pattern).or_default().insert(task);
                 continue;
             }
+            let committed_path = path.clone();
             if let Some(blob) = content.blob() {
                 let author = if content.is_unchanged() { None } else { Some(task) };
-                self.content_history.insert((PathKey::clone(&committed_path), blob, author));
-                self.inode_index.add(PathKey::clone(&committed_path));
+                self.content_history.insert((committed_path.clone(), blob, author));
+                self.inode_index.add(committed_path.clone());
             }
             let (path, location) = match original_paths.get(path) {
-                Some(original_path) => {
-                    (PathKey::clone(original_path), VersionLocation::AtAlternatePath(committed_path))
-                }
+                Some(original_path) => (original_path.clone(), VersionLocation::AtAlternatePath(committed_path)),
                 None => (committed_path, VersionLocation::AtOriginalPath),
             };
             self.insert_version(path, task, prefix_len, content, location);
@@ -240,17 +233,17 @@ impl VersionIndex {
     /// Adds or replaces a task's version of a path. Returns `false` if the task already had one.
     fn insert_version(
         &mut self,
-        path: PathKey,
+        path: LocalPath,
         task: TaskId,
         prefix_len: u32,
         content: CommittedContent,
         location: VersionLocation,
     ) -> bool {
-        let attributes = self.attributes_by_task.get(&(task, PathKey::clone(&path))).copied();
-        let is_absent = self.absent_outputs.contains(&(task, PathKey::clone(&path)));
+        let attributes = self.attributes_by_task.get(&(task, path.clone())).copied();
+        let is_absent = self.absent_outputs.contains(&(task, path.clone()));
         let location = if is_absent { VersionLocation::Absent } else { location };
         let version = OutputVersion { task, prefix_len, content, location, attributes };
-        let is_new = self.versions_by_path.insert((PathKey::clone(&path), task), version).is_none();
+        let is_new = self.versions_by_path.insert((path.clone(), task), version).is_none();
         self.paths_by_task.entry(task).or_default().extend(is_new.then_some(path));
         is_new
     }
@@ -259,15 +252,15 @@ impl VersionIndex {
     /// author.
     pub fn withdraw(&mut self, task: TaskId) {
         for path in self.paths_by_task.remove(&task).unwrap_or_default() {
-            let Some(version) = self.versions_by_path.remove(&(PathKey::clone(&path), task)) else { continue };
+            let Some(version) = self.versions_by_path.remove(&(path.clone(), task)) else { continue };
             let Some(blob) = version.content.blob() else { continue };
-            let committed_path = PathKey::from(version.committed_path(&path));
-            let was_author = self.content_history.remove(&(PathKey::clone(&committed_path), blob, Some(task)));
+            let committed_path = version.committed_path(&path).clone();
+            let was_author = self.content_history.remove(&(committed_path.clone(), blob, Some(task)));
             if was_author {
                 self.content_history.insert((committed_path, blob, None));
             }
-            self.attributes_by_task.remove(&(task, PathKey::clone(&path)));
-            self.absent_outputs.remove(&(task, PathKey::clone(&path)));
+            self.attributes_by_task.remove(&(task, path.clone()));
+            self.absent_outputs.remove(&(task, path.clone()));
             self.renamed_or_blocked_notes.remove(&(task, path));
         }
     }
@@ -276,9 +269,9 @@ impl VersionIndex {
     pub(crate) fn versions_of_tasks(
         &self,
         tasks: RangeInclusive<TaskId>,
-    ) -> impl Iterator<Item = (&PathKey, &OutputVersion)> {
+    ) -> impl Iterator<Item = (&LocalPath, &OutputVersion)> {
         let paths = self.paths_by_task.range(tasks).flat_map(|(task, paths)| paths.iter().map(|path| (path, *task)));
-        paths.map(|(path, task)| (path, &self.versions_by_path[&(PathKey::clone(path), task)]))
+        paths.map(|(path, task)| (path, &self.versions_by_path[&(path.clone(), task)]))
     }
 
     /// Returns the content hashes of the regular files that `task` has written.
@@ -289,77 +282,76 @@ impl VersionIndex {
         })
     }
 
+    /// Returns the hash of a version, if it is a regular file of a temporary job.
+    pub(crate) fn temporary_blob(&self, version: &OutputVersion) -> Option<BlobId> {
+        let CommittedContent::File(blob) = version.content else { return None };
+        self.order.is_temporary(version.task.job).then_some(blob)
+    }
+
     pub fn has_absent_outputs(&self) -> bool {
         !self.absent_outputs.is_empty()
     }
 
-    pub fn is_absent(&self, task: TaskId, path: &[u8]) -> bool {
-        self.has_absent_outputs() && self.absent_outputs.contains(&(task, path.into()))
+    pub fn is_absent(&self, task: TaskId, path: &LocalPath) -> bool {
+        self.has_absent_outputs() && self.absent_outputs.contains(&(task, path.clone()))
     }
 
     /// Returns the tasks of `job` whose temporary outputs are not all in the project. A task may occur several times.
     pub fn tasks_with_absent_outputs(&self, job: JobId) -> impl Iterator<Item = TaskId> {
-        let outputs = self.absent_outputs.range((TaskId { job, index: 0 }, PathKey::default())..);
+        let outputs = self.absent_outputs.range((TaskId { job, index: 0 }, LocalPath::default())..);
         outputs.map(|(task, _)| *task).take_while(move |task| task.job == job)
     }
 
-    pub(super) fn tasks_with_absent_outputs_in(&self, tasks: &TaskSet) -> impl Iterator<Item = TaskId> {
-        tasks.intersect(|first| Some(self.absent_outputs.range((first, PathKey::default())..).next()?.0))
+    pub(crate) fn tasks_with_absent_outputs_in(&self, tasks: &TaskSet) -> impl Iterator<Item = TaskId> {
+        tasks.intersect(|first| Some(self.absent_outputs.range((first, LocalPath::default())..).next()?.0))
     }
 
-    /// Returns `true` if downstream tasks may receive the output files of `job`.
-    pub fn has_file_consumers(&self, job: JobId) -> bool {
-        self.order.has_file_consumers(job)
-    }
-
-    pub fn versions_of_job(&self, job: JobId) -> impl Iterator<Item = (&PathKey, &OutputVersion)> {
+    pub fn versions_of_job(&self, job: JobId) -> impl Iterator<Item = (&LocalPath, &OutputVersion)> {
         self.versions_of_tasks(TaskId { job, index: 0 }..=TaskId { job, index: u32::MAX })
     }
 
     /// Like [`Self::versions_of_tasks`], for tasks that need not be adjacent.
-    pub(super) fn versions_of_set(
+    pub(crate) fn versions_of_set(
         &self,
         tasks: &TaskSet,
-    ) -> impl Iterator<Item = (&PathKey, &OutputVersion)> + use<'_> {
+    ) -> impl Iterator<Item = (&LocalPath, &OutputVersion)> + use<'_> {
         let tasks = tasks.intersect(|task| self.paths_by_task.range(task..).next().map(|(task, _)| *task));
         tasks.flat_map(|task| self.versions_of_tasks(task..=task))
     }
 
     /// Returns the versions of `path` that `tasks` have committed, in task order.
-    pub(super) fn versions_at_path<'a, 'p>(
+    pub(crate) fn versions_at_path<'a, 'p>(
         &'a self,
-        path: &'p PathKey,
+        path: &'p LocalPath,
         tasks: &TaskSet,
     ) -> impl Iterator<Item = &'a OutputVersion> + use<'a, 'p> {
         let tasks =
             tasks.intersect(|task| self.versions_in_range(path, &(task..=MAX_TASK_ID)).next().map(|(task, _)| task));
-        tasks.map(|task| &self.versions_by_path[&(PathKey::clone(path), task)])
+        tasks.map(|task| &self.versions_by_path[&(path.clone(), task)])
     }
 
     /// Returns the tasks that have written `path`, or have deleted it.
-    pub(crate) fn writers(&self, path: &PathKey) -> impl Iterator<Item = TaskId> + use<'_> {
+    pub(crate) fn writers(&self, path: &LocalPath) -> impl Iterator<Item = TaskId> + use<'_> {
         let versions = self.versions_in_range(path, &(MIN_TASK_ID..=MAX_TASK_ID));
         versions.filter(|(_, version)| !version.content.is_unchanged()).map(|(task, _)| task)
     }
 
-    /// Returns the last job in which a predecessor of `task` has written or deleted `path`.
-    pub fn producer_for(&self, task: TaskId, path: &[u8]) -> Option<JobId> {
-        let path = PathKey::from(path);
-        let has_written =
-            |tasks: &TaskSet| self.versions_at_path(&path, tasks).any(|version| !version.content.is_unchanged());
-        self.predecessors_at(task, &path).filter(has_written).last().map(|tasks| tasks.job)
+    /// Returns `true` if a predecessor of `task` has written or deleted `path`.
+    pub(crate) fn is_written_by_predecessor(&self, task: TaskId, path: &LocalPath) -> bool {
+        let mut versions = self.predecessors_at(task, path).flat_map(|tasks| self.versions_at_path(path, &tasks));
+        versions.any(|version| !version.content.is_unchanged())
     }
 
     /// Returns `true` if a predecessor of `task` has a version of `path`, or of a file inside it.
-    pub(super) fn has_predecessor_version_in(&self, task: TaskId, path: &[u8]) -> bool {
-        let has_version = |path: &PathKey| {
+    pub(crate) fn has_predecessor_version_in(&self, task: TaskId, path: &LocalPath) -> bool {
+        let has_version = |path: &LocalPath| {
             self.predecessors_at(task, path).any(|tasks| self.versions_at_path(path, &tasks).next().is_some())
         };
-        has_version(&path.into()) || self.paths_with_prefix(&[path, b"/"].concat()).any(has_version)
+        has_version(path) || self.paths_with_prefix(&[path, &b"/"[..]].concat()).any(has_version)
     }
 
     /// Returns the jobs in which a predecessor of `task` has committed `pattern` as omitted.
-    pub(super) fn omitting_predecessors(&self, task: TaskId, pattern: &PathKey) -> impl Iterator<Item = JobId> {
+    pub(crate) fn omitting_predecessors(&self, task: TaskId, pattern: &LocalPattern) -> impl Iterator<Item = JobId> {
         let omitting = &self.omitting_tasks[pattern];
         let has_omitted =
             move |tasks: &TaskSet| tasks.intersect(|first| omitting.range(first..).next().copied()).next().is_some();
@@ -370,25 +362,25 @@ impl VersionIndex {
 
     fn versions_in_range(
         &self,
-        path: &PathKey,
+        path: &LocalPath,
         tasks: &RangeInclusive<TaskId>,
     ) -> impl Iterator<Item = (TaskId, &OutputVersion)> + use<'_> {
-        let range = (PathKey::clone(path), *tasks.start())..=(PathKey::clone(path), *tasks.end());
+        let range = (path.clone(), *tasks.start())..=(path.clone(), *tasks.end());
         self.versions_by_path.range(range).map(|((_, task), version)| (*task, version))
     }
 
     /// Returns each path that starts with `prefix` and has at least one version, without duplicates.
-    pub(crate) fn paths_with_prefix<'a>(&'a self, prefix: &[u8]) -> impl Iterator<Item = &'a PathKey> {
+    pub(crate) fn paths_with_prefix<'a>(&'a self, prefix: &[u8]) -> impl Iterator<Item = &'a LocalPath> {
         let first_path_from =
-            |start: (PathKey, TaskId)| self.versions_by_path.range(start..).next().map(|((path, _), _)| path);
-        iter::successors(first_path_from((prefix.into(), MIN_TASK_ID)), move |path| {
-            first_path_from((PathKey::clone(path), MAX_TASK_ID))
+            |start: (LocalPath, TaskId)| self.versions_by_path.range(start..).next().map(|((path, _), _)| path);
+        iter::successors(first_path_from((LocalPath::lower_bound(prefix), MIN_TASK_ID)), move |path| {
+            first_path_from((LocalPath::clone(path), MAX_TASK_ID))
         })
         .take_while(|path| path.starts_with(prefix))
     }
 
     /// Returns the jobs whose tasks have committed a version of `path`, in ascending order.
-    pub(crate) fn jobs_with_versions_at<'a>(&'a self, path: &'a PathKey) -> impl Iterator<Item = JobId> {
+    pub(crate) fn jobs_with_versions_at<'a>(&'a self, path: &'a LocalPath) -> impl Iterator<Item = JobId> {
         let first_job_from = |min_job_id: u32| {
             let tasks = TaskId { job: JobId(min_job_id), index: 0 }..=MAX_TASK_ID;
             self.versions_in_range(path, &tasks).next().map(|(task, _)| task.job)
@@ -398,30 +390,30 @@ impl VersionIndex {
 
     /// Returns the predecessors of `task` as one set per job. Jobs without a version of `path` are
     /// skipped.
-    pub(super) fn predecessors_at<'a>(&'a self, task: TaskId, path: &'a PathKey) -> impl Iterator<Item = TaskSet> {
+    pub(crate) fn predecessors_at<'a>(&'a self, task: TaskId, path: &'a LocalPath) -> impl Iterator<Item = TaskSet> {
         self.jobs_with_versions_at(path)
             .take_while(move |job| *job < task.job)
             .filter_map(move |job| self.order.related_tasks(task, job))
     }
 
     /// Returns the author of each file that has been committed at `path`, or `None` for a file without an author.
-    fn authors_at(&self, path: &[u8]) -> impl Iterator<Item = Option<TaskId>> {
-        let entries = self.content_history.range((path.into(), BlobId::default(), None)..);
-        entries.take_while(move |(entry_path, ..)| **entry_path == *path).map(|(.., task)| *task)
+    fn authors_at(&self, path: &LocalPath) -> impl Iterator<Item = Option<TaskId>> {
+        let entries = self.content_history.range((path.clone(), BlobId::default(), None)..);
+        entries.take_while(move |(entry_path, ..)| entry_path == path).map(|(.., task)| *task)
     }
 
     /// Returns `true` if any file has been committed at `path`, with or without an author.
-    pub(crate) fn has_any_commit_at(&self, path: &[u8]) -> bool {
+    pub(crate) fn has_any_commit_at(&self, path: &LocalPath) -> bool {
         self.authors_at(path).next().is_some()
     }
 
     /// Returns `true` if a file with an author has been committed at `path`.
-    pub(crate) fn has_authored_commit_at(&self, path: &[u8]) -> bool {
+    pub(crate) fn has_authored_commit_at(&self, path: &LocalPath) -> bool {
         self.authors_at(path).any(|task| task.is_some())
     }
 
     /// Returns `true` if a successor of `task` has written `path`.
-    pub(crate) fn is_written_by_successor(&self, task: TaskId, path: &PathKey) -> bool {
+    pub(crate) fn is_written_by_successor(&self, task: TaskId, path: &LocalPath) -> bool {
         let successors = self
             .jobs_with_versions_at(path)
             .filter(|job| *job > task.job)
@@ -436,18 +428,14 @@ impl VersionIndex {
         &mut self,
         task: TaskId,
         root: &Path,
-        path: &Path,
+        path: &LocalPath,
         content: CommittedContent,
     ) -> FileAuthor {
         // If no task wrote this exact path, one may have committed the same file under another path.
-        let alias = if self.has_authored_commit_at(path_to_bytes(path)) {
-            None
-        } else {
-            self.inode_index.find_alias(root, path)
-        };
-        let path = alias.unwrap_or_else(|| path_to_bytes(path).into());
+        let alias = if self.has_authored_commit_at(path) { None } else { self.inode_index.find_alias(root, path) };
+        let path = alias.unwrap_or_else(|| path.clone());
         let author_of_blob = |blob: BlobId| {
-            let key = |task: Option<TaskId>| (PathKey::clone(&path), blob, task);
+            let key = |task: Option<TaskId>| (path.clone(), blob, task);
             let first_author_among = |tasks: RangeInclusive<TaskId>| {
                 let entries = key(Some(*tasks.start()))..=key(Some(*tasks.end()));
                 self.content_history.range(entries).next().and_then(|(.., author)| *author)
@@ -477,13 +465,13 @@ impl VersionIndex {
 
     /// Returns the note about `task`'s output at `path`, if an earlier commit of the same result saved that output
     /// under another name or could not write it.
-    pub(crate) fn renamed_or_blocked_note(&self, task: TaskId, path: &Path) -> Option<&OutputNoteKind> {
-        self.renamed_or_blocked_notes.get(&(task, path_to_bytes(path).into()))
+    pub(crate) fn renamed_or_blocked_note(&self, task: TaskId, path: &LocalPath) -> Option<&OutputNoteKind> {
+        self.renamed_or_blocked_notes.get(&(task, path.clone()))
     }
 
     /// Returns `true` if the outputs of two tasks have conflicted at `path`.
-    pub fn has_task_conflict_at(&self, path: &Path) -> bool {
-        self.task_conflict_paths.contains(path_to_bytes(path))
+    pub fn has_task_conflict_at(&self, path: &LocalPath) -> bool {
+        self.task_conflict_paths.contains(path)
     }
 
     /// Returns the paths of the files and symlinks that tasks have committed to the project, without duplicates. They
@@ -494,12 +482,12 @@ impl VersionIndex {
             .versions_by_path
             .iter()
             .filter(|(_, version)| version.content.blob().is_some() && version.is_in_project());
-        let paths_by_job: BTreeSet<(JobId, &[u8])> =
+        let paths_by_job: BTreeSet<(JobId, &LocalPath)> =
             project_versions.map(|((path, task), version)| (task.job, version.committed_path(path))).collect();
         let mut paths = Vec::new();
         for (_, path) in paths_by_job {
             if seen.insert(path) {
-                paths.push(path_from_bytes(path).to_owned());
+                paths.push(path.as_path().to_owned());
             }
         }
         paths

@@ -14,7 +14,6 @@ use titan_manager::journal::{OutputCaveat, OutputNoteKind};
 use titan_proto::files::unescape_glob;
 use titan_proto::id::TaskId;
 use titan_spec::batch::Batch;
-use titan_spec::paths::path_from_bytes;
 
 use crate::files::version_index::VersionIndex;
 pub use old_inputs::OldFiles;
@@ -81,8 +80,8 @@ impl OutputReport {
                     report.conflicts.push(OutputConflict {
                         task,
                         path: path.to_vec(),
-                        saved_as,
-                        conflicting_path,
+                        saved_as: saved_as.to_vec(),
+                        conflicting_path: conflicting_path.to_vec(),
                         other_task,
                     });
                 }
@@ -94,7 +93,7 @@ impl OutputReport {
             }
         }
         for ((caveat, path), task) in &version_index.caveats {
-            let exists_locally = || resolve_path(root, path_from_bytes(path)).symlink_metadata().is_ok();
+            let exists_locally = || resolve_path(root, path).symlink_metadata().is_ok();
             let accumulates = jobs.get(task.job.0 as usize).is_some_and(|job| job.accumulates);
             match caveat {
                 OutputCaveat::MultipleWriters => report.overwritten_paths.push(path.to_vec()),
@@ -118,6 +117,7 @@ impl OutputReport {
         report.stale_paths = stale_search
             .stale_paths
             .into_iter()
+            .map(|path| path.to_vec())
             .filter(|path| report.deleted_paths.binary_search(path).is_err())
             .collect();
         report

@@ -6,17 +6,16 @@ use std::ffi::OsStr;
 use std::path::Path;
 
 use titan_manager::journal::OutputCaveat;
-use titan_proto::files::{OutputPattern, parent_dirs};
+use titan_proto::files::{LocalPath, LocalPattern, parent_dirs};
 use titan_proto::id::JobId;
 use titan_spec::batch::file_query::{FileQuery, FileQueryKind};
-use titan_spec::batch::{AxisValues, Batch, InputSpec, Job};
+use titan_spec::batch::{AxisValues, Batch, Job, JobRead};
 use titan_spec::order::DependencyScope;
 use titan_spec::paths::path_from_bytes;
 
-use crate::files::output_catalog::{OutputCatalog, project_path};
-use crate::files::provenance::has_undeclared_outputs;
+use crate::files::output_catalog::OutputCatalog;
 use crate::files::version_index::VersionIndex;
-use crate::files::view::matches_like_shell;
+use crate::reads::has_undeclared_outputs;
 use crate::reuse::record::Record;
 use crate::snapshot::SharedInputs;
 
@@ -73,7 +72,7 @@ impl OldFiles {
         for (key, paths) in &mut old_files.inputs {
             paths.sort();
             paths.dedup();
-            if paths.iter().all(|path| record.is_unedited_output(root, path)) {
+            if paths.iter().all(|path| record.is_unedited_output(root, &LocalPath::new(path))) {
                 old_files.deletable.insert(*key);
             }
         }
@@ -92,7 +91,7 @@ impl OldFiles {
             let is_reader = |(id, job): &(JobId, &Job)| {
                 job.sync.is_some() && versions.order.ancestors(*id).get(&producer) == Some(&DependencyScope::AllTasks)
             };
-            if versions.writers(&path.into()).next().is_none()
+            if versions.writers(path).next().is_none()
                 && has_run(producer)
                 && synced_paths.values().any(|inputs| inputs.get(path).is_some())
                 && let Some((reader, _)) = jobs().find(is_reader)
@@ -105,15 +104,16 @@ impl OldFiles {
 }
 
 /// Returns `true` if all tasks of a job read `path` by name, so that it only happens to resemble their outputs.
-fn is_source(job: &Job, path: &[u8], root: &Path) -> bool {
-    let inputs = job.inputs.iter().filter_map(InputSpec::path).map(|path| &path.template).chain(job.stdin.file());
-    let mut paths = inputs
-        .filter(|input| !input.has_placeholders())
-        .map(|input| input.expand_text(&[], 1))
-        .chain(job.shared_inputs.iter().map(|input| input.local_path.clone()))
-        .chain(job.derived.axis_files.iter().map(|query| query.path.clone()));
+fn is_source(job: &Job, path: &LocalPath, root: &Path) -> bool {
+    let fixed_path = |read| match read {
+        JobRead::Shared(input) => Some(input.pattern.text().to_vec()),
+        JobRead::Input(path) | JobRead::Stdin(path) => (!path.has_placeholders()).then(|| path.expand_text(&[], 1)),
+        JobRead::Project | JobRead::Outputs(_) | JobRead::Rows(_) => None,
+    };
+    let axis_paths = job.derived.axis_files.iter().map(|query| query.path.clone());
+    let mut paths = job.reads().into_iter().filter_map(fixed_path).chain(axis_paths);
     job.outputs.iter().all(|output| output.has_placeholders())
-        && paths.any(|other| project_path(root, path_from_bytes(&other)) == path)
+        && paths.any(|other| LocalPath::in_project(root, path_from_bytes(&other)) == *path)
 }
 
 fn could_wait_for(versions: &VersionIndex, job: JobId, other: JobId) -> bool {
@@ -142,16 +142,16 @@ fn undeclared_outputs<'v>(versions: &'v VersionIndex, jobs: &[Job]) -> BTreeMap<
 
 /// Returns a job that has written what an axis was read from at the start, unless the axis has the right values anyway.
 fn find_axis_writer(versions: &VersionIndex, id: JobId, job: &Job, query: &FileQuery, root: &Path) -> Option<JobId> {
-    let normalize = |path: &[u8]| project_path(root, path_from_bytes(path));
-    let pattern = OutputPattern { text: normalize(&query.path), is_glob: query.kind == FileQueryKind::Glob };
+    let normalize = |path: &[u8]| LocalPath::in_project(root, path_from_bytes(path));
+    let pattern = LocalPattern::new(&normalize(&query.path), query.kind == FileQueryKind::Glob);
     let mut written_matches = BTreeSet::new();
     let mut writer = None;
     for path in versions.paths_with_prefix(pattern.literal_prefix()) {
         let mut candidates = parent_dirs(path).chain((!query.path.ends_with(b"/")).then_some(&path[..]));
-        if let Some(matched) = candidates.find(|path| matches_like_shell(&pattern, path))
+        if let Some(matched) = candidates.find(|path| pattern.expands_to(path))
             && let Some(task) = versions.writers(path).find(|task| could_wait_for(versions, id, task.job))
         {
-            written_matches.insert(matched.to_vec());
+            written_matches.insert(LocalPath::new(matched));
             writer = Some(task.job);
         }
     }

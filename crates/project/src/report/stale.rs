@@ -6,8 +6,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
 use titan_config::paths::resolve_path;
-use titan_proto::files::{OutputPattern, has_glob, is_cache_or_git_name, unescape_glob};
-use titan_spec::paths::{path_from_bytes, path_to_bytes};
+use titan_proto::files::{LocalPath, LocalPattern, is_cache_or_git_name};
 
 use crate::files::version_index::VersionIndex;
 
@@ -18,9 +17,9 @@ pub(super) struct StaleSearch<'a> {
     root: &'a Path,
     version_index: &'a VersionIndex,
     /// Caches the result of [`list_candidates`] for each directory, so that no directory is read twice.
-    candidates_by_dir: BTreeMap<Vec<u8>, BTreeMap<Vec<u8>, bool>>,
+    candidates_by_dir: BTreeMap<LocalPath, BTreeMap<LocalPath, bool>>,
     comparison_count: usize,
-    pub(super) stale_paths: BTreeSet<Vec<u8>>,
+    pub(super) stale_paths: BTreeSet<LocalPath>,
 }
 
 impl<'a> StaleSearch<'a> {
@@ -39,11 +38,11 @@ impl<'a> StaleSearch<'a> {
     pub(super) fn scan(&mut self, pattern: &[u8]) {
         let depth = |path: &[u8]| path.split(|byte| *byte == b'/').count();
         let max_depth = if pattern.windows(2).any(|pair| pair == b"**") { usize::MAX } else { depth(pattern) };
-        let pattern = OutputPattern { text: pattern.to_vec(), is_glob: true };
+        let pattern = LocalPattern::from_glob(pattern);
         // Start in `out` both for the glob `out/*.png` and for the literal path `out`.
-        let start_dir = if has_glob(&pattern.text) { pattern.base_dir() } else { unescape_glob(&pattern.text) };
+        let start_dir = pattern.as_literal().cloned().unwrap_or_else(|| pattern.split_at_base_dir().0);
         // An optional output that its task has left out may be a file.
-        let is_file = !has_glob(&pattern.text) && resolve_path(self.root, path_from_bytes(&start_dir)).is_file();
+        let is_file = !pattern.is_glob() && resolve_path(self.root, &start_dir).is_file();
         if is_file && !self.version_index.has_authored_commit_at(&start_dir) {
             self.stale_paths.insert(start_dir);
             return;
@@ -58,10 +57,10 @@ impl<'a> StaleSearch<'a> {
                 .candidates_by_dir
                 .entry(directory.clone())
                 .or_insert_with(read_candidates)
-                .range(literal_prefix.to_vec()..);
+                .range(LocalPath::lower_bound(literal_prefix)..);
             for (path, is_directory) in candidates.take_while(|(path, _)| path.starts_with(literal_prefix)) {
                 self.comparison_count += 1;
-                let is_output_path = pattern.covers(path);
+                let is_output_path = pattern.covers_output(path);
                 if *is_directory && (is_output_path || depth(path) < max_depth) {
                     pending_dirs.push(path.clone());
                 } else if is_output_path {
@@ -77,11 +76,11 @@ impl<'a> StaleSearch<'a> {
 ///
 /// Omits the files that tasks of the batch wrote. Also omits cache directories and hidden files such as `.gitkeep`,
 /// because neither can be mistaken for results.
-fn list_candidates(root: &Path, directory: &[u8], version_index: &VersionIndex) -> BTreeMap<Vec<u8>, bool> {
-    let entries = fs::read_dir(resolve_path(root, path_from_bytes(directory))).into_iter().flatten().flatten();
+fn list_candidates(root: &Path, directory: &LocalPath, version_index: &VersionIndex) -> BTreeMap<LocalPath, bool> {
+    let entries = fs::read_dir(resolve_path(root, directory)).into_iter().flatten().flatten();
     let to_candidate = |entry: fs::DirEntry| {
         let name = entry.file_name();
-        let path = path_to_bytes(&path_from_bytes(directory).join(&name)).to_vec();
+        let path = directory.join(name.as_bytes());
         let is_skipped = name.as_bytes().starts_with(b".")
             || is_cache_or_git_name(name.as_bytes())
             || version_index.has_authored_commit_at(&path);

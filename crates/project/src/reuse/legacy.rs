@@ -5,11 +5,11 @@ use std::path::Path;
 
 use titan_manager::journal::TaskIdentity;
 use titan_proto::files::BlobId;
-use titan_spec::paths::{path_from_bytes, path_to_bytes};
+use titan_spec::paths::path_to_bytes;
 
 use crate::files::contents::InputListing;
-use crate::files::named::NamedFiles;
-use crate::files::provenance::Provenance;
+use crate::reads::OldInputs;
+use crate::reads::named::NamedFiles;
 
 /// Maximum number of named files that a task is assumed to have created.
 const MAX_CREATED_FILES: usize = 64;
@@ -36,9 +36,9 @@ impl LegacySignature {
         self.own_inputs = (!own.digests.is_empty()).then_some(own.identity);
     }
 
-    pub(super) fn add_old_outputs(&mut self, provenance: &Provenance) {
-        let named = provenance.named_old_outputs.iter().map(|(path, blob)| BlobId::of_parts([&blob.0[..], path]));
-        self.old_outputs = named.chain(provenance.leftovers).collect();
+    pub(super) fn add_old_outputs(&mut self, old_inputs: &OldInputs) {
+        let named = old_inputs.named_outputs.iter().map(|(path, blob)| BlobId::of_parts([&blob.0[..], path]));
+        self.old_outputs = named.chain(old_inputs.leftovers).collect();
     }
 
     /// Returns the identities that an equal task would have had with these shared inputs. Each matches only a task that
@@ -56,7 +56,7 @@ impl LegacySignature {
         let mut not_before_ms = 0;
         let mut literal_files = Vec::new();
         for (path, file) in &named.0 {
-            let path = path_from_bytes(path);
+            let path = path.as_path();
             // The identity covers only the files in the project. The others must be older than the result.
             if path.is_absolute() || path.starts_with("..") {
                 not_before_ms = not_before_ms.max(file.changed_at_ms);

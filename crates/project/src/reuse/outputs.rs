@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use titan_fs::{UMASK, parent_dir};
 use titan_manager::journal::{CommittedContent, CommittedFile, FileAttributes, OutputCaveat};
 use titan_proto::files::BlobId;
+use titan_proto::files::LocalPath;
 use titan_spec::paths::path_from_bytes;
 use titan_store::hash::hash_file;
 use titan_store::versions::VersionStore;
@@ -19,7 +20,7 @@ use crate::files::listing::{self, FileStamp};
 pub struct ReusedResult {
     pub(crate) files: Vec<ReusedFile>,
     /// The earlier task's warnings, by path.
-    pub(crate) caveats: Vec<(Vec<u8>, OutputCaveat)>,
+    pub(crate) caveats: Vec<(LocalPath, OutputCaveat)>,
 }
 
 #[derive(Debug, Clone)]
@@ -73,7 +74,7 @@ impl OutputChecker<'_> {
             let (attributes, state) = match self.check_file(file, *attributes) {
                 Some(available) => available,
                 None if may_be_absent && !file.content.is_symlink() => (*attributes, OutputState::Absent),
-                None => return Err(RerunReason::Output(file.path.clone())),
+                None => return Err(RerunReason::Output(file.path.to_vec())),
             };
             files.push(ReusedFile { file: file.clone(), attributes, state });
         }
@@ -86,7 +87,7 @@ impl OutputChecker<'_> {
         file: &CommittedFile,
         attributes: Option<FileAttributes>,
     ) -> Option<(Option<FileAttributes>, OutputState)> {
-        let path = self.root.join(path_from_bytes(&file.path));
+        let path = self.root.join(&file.path);
         let is_intact = match file.content {
             CommittedContent::File(blob) | CommittedContent::UnchangedInput(blob) => {
                 let (attributes, state) = self.check_regular_file(&file.path, blob, attributes)?;

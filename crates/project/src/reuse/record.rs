@@ -15,19 +15,19 @@ pub mod store;
 #[cfg(test)]
 mod tests;
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::path::Path;
 
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize};
 use titan_config::values::combine::ValueRow;
 use titan_manager::journal::{
     BatchKey, CommittedFile, FileAttributes, OutputCaveat, PartList, ResultOrigin, StoredSignature, TaskIdentity,
 };
-use titan_proto::files::{BlobId, parent_dirs};
+use titan_proto::files::{BlobId, LocalPath, parent_dirs};
 use titan_spec::batch::Job;
 use titan_spec::batch_file::last_run::LastRun;
-use titan_spec::paths::path_from_bytes;
 
 use crate::files::contents::content_at;
 use crate::files::digest::FileDigest;
@@ -41,9 +41,10 @@ pub struct Record {
     /// By name.
     pub(super) jobs: BTreeMap<String, RecordedJob>,
     /// The files that tasks have written, by local path.
-    pub(super) written: BTreeMap<Vec<u8>, WrittenFile>,
+    #[serde(deserialize_with = "merge_spellings")]
+    pub(super) written: BTreeMap<LocalPath, WrittenFile>,
     /// The directories that tasks have created.
-    pub(super) written_dirs: BTreeSet<Vec<u8>>,
+    pub(super) written_dirs: BTreeSet<LocalPath>,
     /// What `titan report` and `titan fetch` have written into the project, by path.
     pub(super) exports: BTreeMap<Vec<u8>, FileDigest>,
 }
@@ -53,7 +54,7 @@ pub(super) struct RecordedRun {
     /// By the identities of their listings.
     pub(super) shared_inputs: BTreeMap<BlobId, SharedInputs>,
     /// The short hashes of the versions that the batch wrote at each path. Empty if it has no shared inputs.
-    pub(super) outputs: BTreeMap<Vec<u8>, Vec<u64>>,
+    pub(super) outputs: BTreeMap<LocalPath, Vec<u64>>,
 }
 
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -105,7 +106,7 @@ pub(super) struct RecordedResult {
     pub(super) origin: ResultOrigin,
     pub(super) files: Vec<(CommittedFile, Option<FileAttributes>)>,
     /// Inputs that the task deleted, declared outputs that it did not write, and patterns that may match older files.
-    pub(super) caveats: Vec<(Vec<u8>, OutputCaveat)>,
+    pub(super) caveats: Vec<(LocalPath, OutputCaveat)>,
     pub(super) named_files: Option<PartList>,
 }
 
@@ -126,6 +127,21 @@ pub(super) struct WrittenVersion {
     pub(super) blob: BlobId,
     pub(super) attributes: Option<FileAttributes>,
     recorded_at_ms: u64,
+}
+
+/// Reads the written files. Up to 0.6.0, a record could have one file under several spellings, such as `./a` and `a`.
+fn merge_spellings<'de, D: Deserializer<'de>>(deserializer: D) -> Result<BTreeMap<LocalPath, WrittenFile>, D::Error> {
+    let mut entries = Vec::<(LocalPath, WrittenFile)>::deserialize(deserializer)?;
+    entries
+        .sort_by_key(|(path, file)| (path.clone(), Reverse(file.versions.first().map(|newest| newest.recorded_at_ms))));
+    entries.dedup_by(|(older_path, older), (path, newer)| {
+        if older_path == path {
+            newer.was_created |= older.was_created;
+            newer.versions.append(&mut older.versions);
+        }
+        older_path == path
+    });
+    Ok(entries.into_iter().collect())
 }
 
 impl RecordedJob {
@@ -179,7 +195,7 @@ impl Record {
         if job.derived.temporary_for.is_some() {
             let is_absent = |file: &&CommittedFile| {
                 let is_written = file.content.blob().is_some() && !file.content.is_unchanged();
-                is_written && content_at(&root.join(path_from_bytes(&file.path))).ok() != Some(file.content)
+                is_written && content_at(&root.join(&file.path)).ok() != Some(file.content)
             };
             let files = run.outputs_by_row.values().flatten();
             run.absent_paths = files.filter(is_absent).map(|file| file.path.clone()).collect();
@@ -192,7 +208,7 @@ impl Record {
         let catalog = OutputCatalog::new(std::slice::from_ref(job), root);
         let mut paths = BTreeSet::new();
         for (path, file) in &self.written {
-            if file.was_created && file.job == job.name && root.join(path_from_bytes(path)).symlink_metadata().is_ok() {
+            if file.was_created && file.job == job.name && root.join(path).symlink_metadata().is_ok() {
                 let output_dir = parent_dirs(path).find(|dir| !catalog.producers(dir).is_empty());
                 paths.insert(output_dir.unwrap_or(path).to_vec());
             }
@@ -201,22 +217,22 @@ impl Record {
     }
 
     /// Returns `true` if a task has created the file at `path` in `root`, and it is unchanged.
-    pub fn is_unedited_output(&self, root: &Path, path: &[u8]) -> bool {
-        let current_blob = || content_at(&root.join(path_from_bytes(path))).ok()?.blob();
+    pub fn is_unedited_output(&self, root: &Path, path: &LocalPath) -> bool {
+        let current_blob = || content_at(&root.join(path)).ok()?.blob();
         self.written
             .get(path)
             .is_some_and(|file| file.was_created && current_blob().is_some_and(|blob| file.has_version(blob)))
     }
 
     /// Returns `true` if a task has written the file at `path` without getting it.
-    pub(crate) fn was_created(&self, path: &[u8]) -> bool {
+    pub(crate) fn was_created(&self, path: &LocalPath) -> bool {
         self.written.get(path).is_some_and(|file| file.was_created)
     }
 
     /// Returns the files that tasks have created without declaring them, each with the name of the job.
-    pub(crate) fn undeclared_outputs(&self) -> impl Iterator<Item = (&[u8], &str)> {
+    pub(crate) fn undeclared_outputs(&self) -> impl Iterator<Item = (&LocalPath, &str)> {
         let files = self.written.iter().filter(|(_, file)| file.was_created && !file.is_declared);
-        files.map(|(path, file)| (&path[..], file.job.as_str()))
+        files.map(|(path, file)| (path, file.job.as_str()))
     }
 
     /// Forgets the results that nothing in the project confirms.

@@ -8,14 +8,14 @@ use std::sync::{Mutex, OnceLock};
 
 use titan_manager::journal::{BatchKey, SignaturePart};
 use titan_platform::sync::lock;
-use titan_proto::files::BlobId;
+use titan_proto::files::{BlobId, LocalPath};
 use titan_spec::batch::{Batch, BatchKind};
 use titan_spec::output_check::canonical_path;
 
 use super::reason::{Change, RerunReason};
 use super::record::{Record, RecordedRun};
 use crate::files::digest::{FileDigest, is_in_python_cache};
-use crate::files::output_catalog::{OutputCatalog, project_path};
+use crate::files::output_catalog::OutputCatalog;
 use crate::snapshot::{InputSnapshot, SharedInputs};
 
 /// The identity of the current inputs, whether they are synced, and the batch and identity of the earlier ones.
@@ -26,7 +26,7 @@ pub(super) struct SharedInputComparer {
     /// The sets of the current batch.
     current: BTreeMap<BlobId, SharedInputs>,
     /// The paths in a synced project whose contents do not count.
-    ignored_paths: BTreeSet<Vec<u8>>,
+    ignored_paths: BTreeSet<LocalPath>,
     results: Mutex<BTreeMap<Comparison, Result<(), RerunReason>>>,
     /// The result of [`Self::equivalents`] for each current set.
     equivalents: BTreeMap<BlobId, OnceLock<Vec<BlobId>>>,
@@ -110,7 +110,7 @@ impl SharedInputComparer {
             digest.is_none_or(|digest| digest.content_hash().is_some_and(|hash| hashes.contains(&hash)))
         });
         let dir_prefix = [path, b"/"].concat();
-        let first_below = record.written.range(dir_prefix.clone()..).next();
+        let first_below = record.written.range(LocalPath::lower_bound(&dir_prefix)..).next();
         let is_output_dir = digest.is_none_or(|digest| digest == FileDigest::Directory)
             && (first_below.is_some_and(|(below, _)| below.starts_with(&dir_prefix))
                 || record.written_dirs.contains(path));
@@ -122,10 +122,11 @@ impl SharedInputComparer {
 /// declared outputs that tasks have created.
 ///
 /// The content of a file that tasks have only modified counts, because the user may edit it as a source too.
-fn ignored_paths(batch: &Batch, record: &Record) -> BTreeSet<Vec<u8>> {
+fn ignored_paths(batch: &Batch, record: &Record) -> BTreeSet<LocalPath> {
     let BatchKind::File(file) = &batch.kind else { return BTreeSet::new() };
     let own_files = [&file.path].into_iter().chain(&batch.output.report_path).chain(&batch.output.metrics_path);
-    let own_files = own_files.map(|path| project_path(&batch.root, &canonical_path(&batch.working_dir.join(path))));
+    let own_files =
+        own_files.map(|path| LocalPath::in_project(&batch.root, canonical_path(&batch.working_dir.join(path))));
     let catalog = OutputCatalog::new(&batch.jobs, &batch.root);
     let outputs = record.written.iter().filter(|(path, written)| {
         let is_omitted_output = written.is_declared && file.omitted_jobs.contains(&written.job);

@@ -6,15 +6,16 @@ use std::sync::Arc;
 use titan_manager::journal::{SignaturePart, StoredSignature, WorkdirKind};
 use titan_proto::files::{BlobId, parent_dirs};
 use titan_proto::id::JobId;
-use titan_spec::paths::{DeclaredInput, path_from_bytes};
+use titan_spec::paths::{DeclaredInput, InputKind, path_from_bytes};
 
 use super::legacy::LegacySignature;
 use crate::environment::EnvironmentHashes;
+use crate::files::TaskFiles;
 use crate::files::contents::InputListing;
 use crate::files::digest::{FileDigest, is_in_python_cache, short_hash};
-use crate::files::named::NamedFiles;
 use crate::files::part_list::part_list;
-use crate::files::provenance::Provenance;
+use crate::reads::named::NamedFiles;
+use crate::reads::{OldInputs, Place, ResolvedReads};
 
 #[derive(Debug, Clone)]
 pub struct TaskSignature {
@@ -53,7 +54,7 @@ impl TaskSignature {
         self.parts.entry(part).and_modify(combine).or_insert(value);
     }
 
-    pub fn add_environment(&mut self, hashes: EnvironmentHashes) {
+    pub(crate) fn add_environment(&mut self, hashes: EnvironmentHashes) {
         for (part, hash) in
             [(SignaturePart::PythonEnvironment, hashes.python), (SignaturePart::CondaEnvironment, hashes.conda)]
         {
@@ -64,15 +65,15 @@ impl TaskSignature {
         }
     }
 
-    /// Adds the task's listings. `declared` are the inputs from which its own one was built.
-    pub fn add_inputs(&mut self, shared: Option<&InputListing>, own: &InputListing, declared: &[DeclaredInput]) {
-        let wants_python_cache = declared.iter().any(|input| is_in_python_cache(&input.local_path));
+    /// Adds the files that are sent to the task.
+    pub(crate) fn add_listings(&mut self, shared: Option<&InputListing>, own: &InputListing, files: &TaskFiles) {
+        let wants_python_cache = files.inputs().any(|input| is_in_python_cache(input.pattern.text()));
         // A task changes the files that it appends to, so it would never be reused if they counted.
         let appended_paths: Vec<_> =
-            declared.iter().filter(|input| input.is_appended).map(DeclaredInput::task_path).collect();
+            files.inputs().filter(|input| input.kind == InputKind::Appended).map(DeclaredInput::task_path).collect();
         let is_counted = |path: &[u8]| {
             let is_appended =
-                appended_paths.iter().any(|appended| path_from_bytes(appended).starts_with(path_from_bytes(path)));
+                appended_paths.iter().any(|appended| appended.as_path().starts_with(path_from_bytes(path)));
             !is_appended && (wants_python_cache || !is_in_python_cache(path))
         };
         let counted = || own.digests.iter().filter(|(path, _)| is_counted(path));
@@ -84,19 +85,26 @@ impl TaskSignature {
             }
         }
         self.shared_inputs = shared.map(|listing| listing.identity);
-        self.producers.extend(&own.producers);
         self.legacy.add_inputs(own);
     }
 
-    /// Adds the old outputs in the task's copy of the project, which do not count as shared inputs.
-    pub fn add_old_outputs(&mut self, provenance: &Provenance) {
-        for (path, blob) in &provenance.named_old_outputs {
+    /// Adds what the listings do not show: the jobs that the files come from, the files that the task reads in place,
+    /// and the old outputs in its copy of the project, which do not count as shared inputs.
+    pub(crate) fn add_reads(&mut self, resolved: &ResolvedReads, old_inputs: &OldInputs) {
+        for (place, file) in &resolved.files {
+            let is_sent = matches!(place, Place::Own(_) | Place::Chunk);
+            if let Some(version) = file.source.version().filter(|version| is_sent && !version.content.is_unchanged()) {
+                self.producers.insert(version.task.job);
+            }
+        }
+        self.named_files = Arc::clone(&resolved.named_files);
+        for (path, blob) in &old_inputs.named_outputs {
             self.add(SignaturePart::File(path.clone()), *blob);
         }
-        if let Some(hash) = provenance.leftovers {
+        if let Some(hash) = old_inputs.leftovers {
             self.add(SignaturePart::OldOutputs, hash);
         }
-        self.legacy.add_old_outputs(provenance);
+        self.legacy.add_old_outputs(old_inputs);
     }
 
     pub fn to_stored(&self) -> StoredSignature {

@@ -3,17 +3,17 @@
 //! This includes the user's edits of a task's outputs, because those are inputs of the task's *successors*: the tasks
 //! that depend on it.
 
-use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::Path;
 
 use titan_manager::journal::{CommittedContent, OutputNoteKind, RecoveredState};
 use titan_platform::timestamps;
-use titan_proto::files::{BlobId, outside};
+use titan_proto::files::BlobId;
+use titan_proto::files::TaskPath;
 use titan_proto::id::TaskId;
 use titan_spec::batch::{Batch, InputSpec};
-use titan_spec::paths::{DeclaredInput, path_from_bytes, task_path_of};
+use titan_spec::paths::{DeclaredInput, path_from_bytes};
 use titan_store::hash::hash_file;
 use titan_store::versions::VersionStore;
 
@@ -134,7 +134,7 @@ impl InputSnapshot {
         let output_paths = committed_output_paths(recovered);
         for set in &self.input_sets {
             let current_files = list_shared_inputs(batch, &batch.jobs[set.jobs[0].0 as usize], Some(batch_dir))?.files;
-            let mut current_files: BTreeMap<Vec<u8>, InputFile> =
+            let mut current_files: BTreeMap<TaskPath, InputFile> =
                 current_files.into_iter().map(|file| (file.task_path.clone(), file)).collect();
             for snapshot_entry in
                 set.entries.iter().filter(|snapshot_entry| snapshot_entry.kind != SnapshotEntryKind::ImpliedDirectory)
@@ -149,25 +149,21 @@ impl InputSnapshot {
                     snapshot_entry.kind,
                     SnapshotEntryKind::File { location: ContentLocation::InOriginalFile(_), .. }
                 ) {
-                    changes.unrecoverable_paths.insert(snapshot_entry.task_path.clone());
+                    changes.unrecoverable_paths.insert(snapshot_entry.task_path.local_path().to_vec());
                 }
-                changes.modified_paths.extend(
-                    (!output_paths.contains(&snapshot_entry.task_path[..])).then(|| snapshot_entry.task_path.clone()),
-                );
+                if !output_paths.contains(&snapshot_entry.task_path) {
+                    changes.modified_paths.insert(snapshot_entry.task_path.local_path().to_vec());
+                }
             }
             // Report a new directory only if it is empty. Otherwise, its files are reported.
             current_files.retain(|_, file| {
                 file.kind != InputFileKind::Directory
                     || file.local_path.read_dir().is_ok_and(|mut entries| entries.next().is_none())
             });
-            changes
-                .added_paths
-                .extend(current_files.into_keys().filter(|task_path| !output_paths.contains(&task_path[..])));
+            let added_paths = current_files.keys().filter(|task_path| !output_paths.contains(*task_path));
+            changes.added_paths.extend(added_paths.map(|task_path| task_path.local_path().to_vec()));
         }
-        changes.unrecoverable_paths.retain(|task_path| changes.modified_paths.contains(task_path));
-        for paths in [&mut changes.modified_paths, &mut changes.added_paths, &mut changes.unrecoverable_paths] {
-            *paths = paths.iter().map(|task_path| outside::to_local_path(task_path).into_owned()).collect();
-        }
+        changes.unrecoverable_paths.retain(|path| changes.modified_paths.contains(path));
         changes.add_edited_outputs(batch, &VersionStore::new(batch_dir), recovered);
         if let Some(environments) = JobEnvironments::read(batch, batch_dir, self.legacy_venv_key) {
             environments.add_changed_files(batch, batch_dir, &mut changes.modified_paths);
@@ -193,12 +189,12 @@ fn is_unchanged(snapshot_entry: &SnapshotEntry, current_file: &InputFile) -> boo
 }
 
 /// Returns the paths at which the batch's tasks have committed outputs. Deletions are not included.
-fn committed_output_paths(recovered: &RecoveredState) -> BTreeSet<Cow<'_, [u8]>> {
+fn committed_output_paths(recovered: &RecoveredState) -> BTreeSet<TaskPath> {
     recovered
         .committed_files()
         .flat_map(|(_, files)| files)
         .filter(|file| file.content.exists())
-        .map(|file| task_path_of(&file.path, file.prefix_len as usize))
+        .map(|file| file.path.task_path(file.prefix_len as usize))
         .collect()
 }
 
@@ -219,7 +215,7 @@ pub fn modified_task_inputs(batch: &Batch, recovered: &RecoveredState) -> BTreeS
         .filter(|job| job.service.is_none())
         .flat_map(|job| &job.inputs)
         .filter_map(parse_if_without_placeholders);
-    let files = inputs.flat_map(|input| listing::list(&batch.root, &[input]).unwrap_or_default());
+    let files = inputs.flat_map(|input| listing::list(&batch.root, [&input]).unwrap_or_default());
     let output_paths = committed_output_paths(recovered);
     // The start time is truncated to milliseconds, so round it up.
     let started_ns = recovered.started_at_ms.cast_signed().saturating_add(1).saturating_mul(1_000_000);
@@ -228,6 +224,6 @@ pub fn modified_task_inputs(batch: &Batch, recovered: &RecoveredState) -> BTreeS
     // A start time of 0 means that the batch has never started.
     files
         .filter(|file| recovered.started_at_ms > 0 && is_modified(file) && !output_paths.contains(&file.task_path[..]))
-        .map(|file| file.task_path)
+        .map(|file| file.task_path.into())
         .collect()
 }

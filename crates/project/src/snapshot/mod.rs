@@ -25,7 +25,7 @@ use std::{fs, io};
 
 use serde::{Deserialize, Serialize};
 use titan_config::paths::resolve_path;
-use titan_proto::files::{BlobId, ContentSource, FileEntry, FileEntryKind};
+use titan_proto::files::{BlobId, ContentSource, FileEntry, FileEntryKind, TaskPath};
 use titan_proto::id::JobId;
 use titan_spec::batch::Batch;
 use titan_store::BatchStore;
@@ -66,8 +66,7 @@ struct SharedInputSet {
 #[derive(Debug, Serialize, Deserialize)]
 struct SnapshotEntry {
     /// The path relative to the task's working directory.
-    #[serde(with = "serde_bytes")]
-    task_path: Vec<u8>,
+    task_path: TaskPath,
     mode: u32,
     mtime_ns: i64,
     kind: SnapshotEntryKind,
@@ -222,7 +221,7 @@ impl InputSnapshot {
         for SnapshotEntry { task_path, mode, mtime_ns, kind } in
             self.input_set_of(job).into_iter().flat_map(|set| &set.entries)
         {
-            let to_file_entry = |kind| FileEntry { path: task_path.clone(), mode: *mode, mtime_ns: *mtime_ns, kind };
+            let to_file_entry = |kind| FileEntry { path: task_path.to_vec(), mode: *mode, mtime_ns: *mtime_ns, kind };
             let (kind, blob) = match kind {
                 SnapshotEntryKind::ImpliedDirectory => {
                     builder.add_implied_directory(to_file_entry(FileEntryKind::Directory));

@@ -34,7 +34,7 @@ impl InputSnapshot {
         for set in &self.input_sets {
             // The identity does not depend on where the files are read.
             let listing = self.build_listing(set.jobs[0], Path::new(""), Path::new(""), /* is_local_agent */ true);
-            let files = set.entries.iter().map(|entry| (entry.task_path.clone(), digest(entry)));
+            let files = set.entries.iter().map(|entry| (entry.task_path.to_vec(), digest(entry)));
             sets.insert(listing.identity, SharedInputs(files.collect()));
         }
         sets

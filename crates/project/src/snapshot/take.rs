@@ -11,7 +11,7 @@ use std::path::Path;
 
 use rayon::prelude::*;
 use titan_fs::{create_private_dir_all, create_private_file, sync};
-use titan_proto::files::{BlobId, FileEntry};
+use titan_proto::files::{BlobId, FileEntry, TaskPath};
 use titan_proto::id::JobId;
 use titan_spec::batch;
 use titan_spec::batch::{Batch, Job};
@@ -208,7 +208,7 @@ fn implied_directory_entries(files: &[InputFile], root: &Path) -> Vec<SnapshotEn
     let entries = implied_dirs
         .into_entries(root, |task_path| files.binary_search_by(|file| file.task_path[..].cmp(task_path)).is_ok());
     let to_entry = |FileEntry { path, mode, mtime_ns, .. }| SnapshotEntry {
-        task_path: path,
+        task_path: TaskPath::new(path),
         mode,
         mtime_ns,
         kind: SnapshotEntryKind::ImpliedDirectory,

@@ -4,7 +4,7 @@ use titan_config::templates::shell::appends::appended_paths;
 use titan_config::templates::shell::words::substitute_variables;
 
 use super::job::{Job, expand_command};
-use crate::paths::{DeclaredInput, DeclaredOutput, path_to_bytes};
+use crate::paths::{DeclaredInput, DeclaredOutput};
 
 impl Job {
     /// Returns the outputs of all rows that are known when the batch starts.
@@ -41,7 +41,12 @@ impl Job {
 
     /// Returns an optional input for each file among a task's `outputs` that its script appends to. Without
     /// the local file, the task would replace its contents instead of adding to them.
-    pub fn appended_inputs(&self, values: &[Vec<u8>], number: u64, outputs: &[DeclaredOutput]) -> Vec<DeclaredInput> {
+    pub(super) fn appended_inputs(
+        &self,
+        values: &[Vec<u8>],
+        number: u64,
+        outputs: &[DeclaredOutput],
+    ) -> Vec<DeclaredInput> {
         if outputs.is_empty() || !self.is_command() {
             return Vec::new();
         }
@@ -60,13 +65,7 @@ impl Job {
                 DeclaredInput::new(&self.derived.project_dir.relativize(&path, /* is_glob */ false), false).ok()?;
             let task_path = input.task_path();
             let output = outputs.iter().find(|output| output.pattern.covers(&task_path))?;
-            Some(DeclaredInput {
-                local_path: path_to_bytes(&output.local_path(&task_path)).to_vec(),
-                prefix_len: output.prefix_len() as usize,
-                is_optional: true,
-                is_appended: true,
-                ..DeclaredInput::default()
-            })
+            Some(output.to_appended_input(&task_path))
         };
         let args: Vec<Vec<u8>> = args.iter().map(|arg| substitute_variables(&arg.text, &variable)).collect();
         appended_paths(&args).into_iter().filter_map(to_input).collect()

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 use titan_config::as_text;
+use titan_proto::files::LocalPath;
 
 /// The outputs that a job's predecessors have had in earlier runs, as far as they are optional.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -14,7 +15,7 @@ pub struct EarlierOutputs {
     pub omitted_patterns: BTreeSet<Vec<u8>>,
     /// The local paths that the skipped jobs wrote when they last ran.
     #[serde(with = "as_text")]
-    pub written_paths: BTreeSet<Vec<u8>>,
+    pub written_paths: BTreeSet<LocalPath>,
 }
 
 impl EarlierOutputs {
@@ -23,9 +24,13 @@ impl EarlierOutputs {
     }
 
     /// Returns `true` if `path`, or a file inside it, was written.
-    pub fn has_written(&self, path: &[u8]) -> bool {
-        let dir = [path, b"/"].concat();
+    pub fn has_written(&self, path: &LocalPath) -> bool {
+        let dir = [path, &b"/"[..]].concat();
         self.written_paths.contains(path)
-            || self.written_paths.range(dir.clone()..).next().is_some_and(|path| path.starts_with(&dir))
+            || self
+                .written_paths
+                .range(LocalPath::lower_bound(&dir)..)
+                .next()
+                .is_some_and(|path| path.starts_with(&dir))
     }
 }

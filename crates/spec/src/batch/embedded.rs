@@ -16,7 +16,7 @@ impl Job {
 
     /// Returns the files that the values of an embedded job's task name. A task that runs in a directory of this
     /// machine reads them where they are, and needs no such inputs.
-    pub fn embedded_inputs(&self, values: &[Vec<u8>]) -> Result<Vec<DeclaredInput>, PathError> {
+    pub(super) fn embedded_inputs(&self, values: &[Vec<u8>]) -> Result<Vec<DeclaredInput>, PathError> {
         if !self.is_embedded || !self.has_files() {
             return Ok(Vec::new());
         }

@@ -70,7 +70,7 @@ impl InputSpec {
                 let source = project.relativize(&source, /* is_glob */ false);
                 Ok(vec![DeclaredInput {
                     destination: Some(parse_task_path(&destination)?),
-                    is_optional: from.is_optional,
+                    kind: from.input_kind(),
                     ..DeclaredInput::from_any_path(&source)?
                 }])
             }

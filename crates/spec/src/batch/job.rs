@@ -182,7 +182,7 @@ impl Checkpoint {
     /// Expands the checkpoint's path for one task. Fails if the result is outside the task directory.
     pub fn expand_path(&self, values: &[Vec<u8>], task_number: u64) -> Result<Vec<u8>, CheckpointError> {
         let path = self.path.expand_text(values, task_number);
-        parse_task_path(&path).map_err(|_| CheckpointError::OutsideTaskDir { path })
+        parse_task_path(&path).map(Vec::from).map_err(|_| CheckpointError::OutsideTaskDir { path })
     }
 }
 
@@ -394,7 +394,7 @@ impl Job {
     }
 
     /// Returns the file that is a task's stdin, or that its stdin is a chunk of. `/dev/null` exists on every host.
-    pub fn stdin_input(&self, values: &[Vec<u8>], number: u64) -> Result<Option<DeclaredInput>, PathError> {
+    pub(crate) fn stdin_input(&self, values: &[Vec<u8>], number: u64) -> Result<Option<DeclaredInput>, PathError> {
         match self.stdin.file().map(|file| file.expand_text(values, number)) {
             Some(path) if path != b"/dev/null" => DeclaredInput::from_any_path(&path).map(Some),
             _ => Ok(None),

@@ -3,7 +3,8 @@
 //! These types are stored as JSON, so their serialized names must not change.
 //!
 //! # Layout
-//! - [`job`]: a job's command and files. [`input`]: the files that its tasks read.
+//! - [`job`]: a job's command and files. [`input`]: its inputs and its stdin.
+//! - [`reads`]: the list of everything that a task reads.
 //! - `declared_files`: the files of all rows, and the outputs that a script appends to.
 //! - `earlier_outputs`: the old files that a job must not get.
 //! - [`path_template`]: the path of an input or an output. [`row_paths`]: confines those that other jobs provide.
@@ -41,6 +42,7 @@ pub mod output;
 pub mod packing;
 pub mod path_template;
 pub mod persistent;
+pub mod reads;
 mod rerun;
 pub mod row_paths;
 pub mod service;
@@ -56,7 +58,7 @@ use titan_config::as_text;
 use titan_config::cluster::{Cluster, Scheduler, SleepPolicy};
 use titan_config::policy::PolicyKind;
 use titan_manager::{HaltPolicy, LoadLimit};
-use titan_proto::files::BlobId;
+use titan_proto::files::{BlobId, LocalPath};
 
 pub use array::{AxisValues, InterpolatedRange, TaskArray};
 pub use builder::{GpuAmount, JobBuilder};
@@ -69,6 +71,7 @@ pub use limits::{LimitTemplates, Limits};
 pub use lists::{ListSource, ListSourceKind, ValueLists};
 pub use output::{OutputSettings, ProgressMode};
 pub use path_template::PathTemplate;
+pub use reads::{JobRead, Read};
 pub use rerun::Rerun;
 pub use service::ServiceSettings;
 
@@ -164,7 +167,7 @@ pub struct BatchFileInfo {
 pub struct EditedOutput {
     /// The local path.
     #[serde(with = "as_text")]
-    pub path: Vec<u8>,
+    pub path: LocalPath,
     /// Hash of the user's version.
     pub blob: BlobId,
 }

@@ -5,7 +5,7 @@ use std::ops::{Deref, DerefMut};
 use serde::{Deserialize, Serialize};
 use titan_config::templates::Template;
 
-use crate::paths::{DeclaredInput, DeclaredOutput, PathError, contains_slash_dot_slash, printable_path};
+use crate::paths::{DeclaredInput, DeclaredOutput, InputKind, PathError, contains_slash_dot_slash, printable_path};
 use crate::project_dir::ProjectDir;
 
 /// The declaration of a file, a directory or a glob.
@@ -46,9 +46,13 @@ impl PathTemplate {
         let is_glob = self.has_glob();
         let parse = |text: &Vec<u8>| {
             let input = DeclaredInput::new(&project.relativize(text, is_glob), is_glob)?;
-            Ok(DeclaredInput { is_optional: self.is_optional, ..input })
+            Ok(DeclaredInput { kind: self.input_kind(), ..input })
         };
         self.expand_checked(values, number)?.iter().map(parse).collect()
+    }
+
+    pub(super) fn input_kind(&self) -> InputKind {
+        if self.is_optional { InputKind::Optional } else { InputKind::Required }
     }
 
     /// Like [`Self::inputs`], for outputs.
@@ -60,8 +64,9 @@ impl PathTemplate {
     ) -> Result<Vec<DeclaredOutput>, PathError> {
         let is_glob = self.has_glob();
         let parse = |text: &Vec<u8>| {
-            let output = DeclaredOutput::new(&project.relativize(text, is_glob), is_glob)?;
-            Ok(DeclaredOutput { is_optional: self.is_optional, ..output })
+            let mut output = DeclaredOutput::new(&project.relativize(text, is_glob), is_glob)?;
+            output.is_optional = self.is_optional;
+            Ok(output)
         };
         self.expand_checked(values, number)?.iter().map(parse).collect()
     }

@@ -66,7 +66,8 @@ impl Row<'_> {
         let is_allowed = |dir: &[u8]| {
             let has_way_out = path[dir.len()..].split(|byte| *byte == b'/').any(|name| name == b"..");
             let is_project = dir.is_empty() && !outside::is_outside(&path);
-            let is_named = !dir.is_empty() && (named_dirs.contains(dir) || own_dirs.iter().any(|other| other == dir));
+            let is_named =
+                !dir.is_empty() && (named_dirs.contains(dir) || own_dirs.iter().any(|other| **other == *dir));
             !has_way_out && (is_project || is_named)
         };
         let root = &path[..usize::from(path.starts_with(b"/"))];

@@ -10,12 +10,12 @@ use titan_config::as_text;
 use titan_config::templates::Template;
 use titan_config::templates::pieces::Piece;
 use titan_proto::command::{AgentPlaceholder, CommandArg};
-use titan_proto::files::{has_glob, outside, unescape_glob};
+use titan_proto::files::{LocalPath, has_glob, outside, unescape_glob};
 
 use super::input::InputSpec;
 use super::job::{Job, RunSpec, expand_command, shell_args};
 use super::path_template::PathTemplate;
-use crate::paths::{DeclaredInput, contains_slash_dot_slash, normalize};
+use crate::paths::{DeclaredInput, contains_slash_dot_slash};
 use crate::project_dir::ProjectDir;
 
 /// The characters that can precede and follow a path in a command.
@@ -96,12 +96,11 @@ impl Job {
     /// Sets the location of the project, which determines how its shared inputs are spelled.
     pub(crate) fn set_project_dir(&mut self, project: ProjectDir) {
         for input in self.shared_inputs.iter_mut().filter(|input| input.prefix_len == 0) {
-            self.derived.translated_paths.add(&input.local_path, input.is_glob, &project);
+            let (text, is_glob) = (input.pattern.text(), input.pattern.is_glob());
+            self.derived.translated_paths.add(text, is_glob, &project);
             // The path has only lost or gained leading directories, so it is still valid.
-            if let Ok(respelled) =
-                DeclaredInput::new_shared(&project.relativize(&input.local_path, input.is_glob), input.is_glob)
-            {
-                *input = DeclaredInput { is_package: input.is_package, ..respelled };
+            if let Ok(respelled) = DeclaredInput::new_shared(&project.relativize(text, is_glob), is_glob) {
+                *input = DeclaredInput { kind: input.kind, ..respelled };
             }
         }
         self.derived.project_dir = project;
@@ -246,7 +245,7 @@ impl<'a> TaskCommand<'a> {
             // On their own, `/` and `..` are more likely a division and the way back from a subdirectory.
             let is_named = word.iter().any(|byte| !b"./".contains(byte)) || text.placeholder_ends.contains(&end);
             let is_declared = self.own_paths.includes(&path) || self.job.derived.translated_paths.includes(&path);
-            if is_named && is_declared && is_translatable(&normalize(word)) {
+            if is_named && is_declared && is_translatable(&LocalPath::new(word)) {
                 longest = Some(word);
                 if ends_word(&end) {
                     break;
@@ -347,7 +346,7 @@ fn is_translatable(path: &[u8]) -> bool {
 /// inside keeps its spelling, because a relative declaration does not cover an absolute path in the command.
 fn comparable(path: &[u8], project: &ProjectDir) -> Vec<u8> {
     let local_path = project.local_path(path);
-    let mut path = if outside::is_outside(&local_path) { local_path } else { normalize(path) };
+    let mut path = if outside::is_outside(&local_path) { local_path } else { LocalPath::new(path) }.to_vec();
     path.retain(|byte| !QUOTES.contains(byte));
     path
 }

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use titan_config::templates::{Placeholder, Template};
 use titan_config::values::combine::ValueRow;
 use titan_manager::journal::{CommittedContent, CommittedFile};
-use titan_proto::files::OutputPattern;
+use titan_proto::files::{LocalPath, LocalPattern};
 
 use crate::batch::{Job, PathTemplate};
 use crate::glob::{FileTree, LocalFiles};
@@ -18,7 +18,7 @@ use crate::paths::{declaration_of, path_from_bytes};
 pub struct LastRun {
     pub outputs_by_row: BTreeMap<ValueRow, Vec<CommittedFile>>,
     /// If the outputs are temporary, the paths at which the project does not have them.
-    pub absent_paths: BTreeSet<Vec<u8>>,
+    pub absent_paths: BTreeSet<LocalPath>,
 }
 
 impl LastRun {
@@ -37,10 +37,11 @@ impl LastRun {
             Ok(None) => return Vec::new(),
             Err(_) => return unchanged,
         };
-        let pattern = OutputPattern { text: declared.local_pattern(), is_glob: true };
+        let pattern = declared.local_pattern();
         let mut paths = Vec::new();
-        for file in self.outputs_by_row.get(row).into_iter().flatten().filter(|file| pattern.covers(&file.path)) {
-            let path = base_dir.join(path_from_bytes(&file.path));
+        for file in self.outputs_by_row.get(row).into_iter().flatten().filter(|file| pattern.covers_output(&file.path))
+        {
+            let path = base_dir.join(&file.path);
             let has_contents =
                 file.content.is_directory() && path.read_dir().is_ok_and(|mut names| names.next().is_some());
             // An absent file is listed, so that it causes an error.
@@ -61,9 +62,9 @@ impl LastRun {
             .values()
             .flatten()
             .filter(|file| !file.content.is_unchanged() && file.content != CommittedContent::Deleted);
-        let paths = written.flat_map(|file| path_from_bytes(&file.path).ancestors()).map(|path| base_dir.join(path));
+        let paths = written.flat_map(|file| file.path.as_path().ancestors()).map(|path| base_dir.join(path));
         let omitted = self.outputs_by_row.values().flatten().filter(|file| file.content == CommittedContent::Omitted);
-        let omitted_patterns = omitted.map(|file| OutputPattern { text: file.path.clone(), is_glob: true }).collect();
+        let omitted_patterns = omitted.map(|file| LocalPattern::from_glob(&file.path)).collect();
         CurrentOutputs { files: LocalFiles(base_dir), paths: paths.collect(), omitted_patterns }
     }
 }
@@ -73,7 +74,7 @@ struct CurrentOutputs<'a> {
     files: LocalFiles<'a>,
     /// The outputs and their ancestors.
     paths: BTreeSet<PathBuf>,
-    omitted_patterns: Vec<OutputPattern>,
+    omitted_patterns: Vec<LocalPattern>,
 }
 
 impl FileTree for CurrentOutputs<'_> {
@@ -94,8 +95,8 @@ impl FileTree for CurrentOutputs<'_> {
 
     fn open(&self, path: &[u8]) -> io::Result<File> {
         let is_output = self.paths.contains(&self.files.0.join(path_from_bytes(path)));
-        let local_path = path.trim_prefix(b"./");
-        let is_omitted = !is_output && self.omitted_patterns.iter().any(|pattern| pattern.covers(local_path));
+        let local_path = LocalPath::new(path);
+        let is_omitted = !is_output && self.omitted_patterns.iter().any(|pattern| pattern.covers_output(&local_path));
         if is_omitted {
             return Err(io::Error::new(io::ErrorKind::NotFound, "the job left it out when it last ran"));
         }

@@ -3,15 +3,13 @@
 use std::borrow::Cow;
 use std::cell::Cell;
 use std::collections::{BTreeSet, HashMap, hash_map};
-use std::ffi::OsStr;
 use std::ops::Range;
-use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::Path;
 
 use titan_config::templates::Template;
 use titan_config::text::printable;
 use titan_config::toml_file::{ErrorCollector, SpannedError};
-use titan_proto::files::OutputPattern;
+use titan_proto::files::{LocalPath, LocalPattern, parent_dirs};
 
 use super::dependency_graph::DependencyGraph;
 use super::{InlinedFile, JobEntry, OPTIONAL_PATH_SYNTAX};
@@ -32,13 +30,13 @@ const MAX_COMPARISONS: u64 = 2_000_000;
 pub(super) struct OutputIndex {
     graph: DependencyGraph,
     /// The job index and task index of the first writer of each output path. Paths are relative to the base directory.
-    first_writers: HashMap<Vec<u8>, (usize, u32)>,
+    first_writers: HashMap<LocalPath, (usize, u32)>,
     /// Like `first_writers`, but the latest writer. Holds only the paths that are written more than once.
-    last_writers: HashMap<Vec<u8>, (usize, u32)>,
+    last_writers: HashMap<LocalPath, (usize, u32)>,
     /// For each ancestor directory of an output path, the jobs that write into that directory.
     dir_writers: HashMap<Vec<u8>, BTreeSet<usize>>,
     /// The outputs that are glob patterns, each with the index of the job that declares it.
-    glob_outputs: Vec<(OutputPattern, usize)>,
+    glob_outputs: Vec<(LocalPattern, usize)>,
     /// Jobs that can produce files which the index lacks: those with `sync = true`, and those that fan out.
     unknown_output_jobs: Vec<usize>,
     /// Whether the index contains every output. False if a job is invalid, or has too many tasks to check them all.
@@ -119,8 +117,8 @@ impl OutputIndex {
                 };
             if is_glob {
                 // Index the pattern only if its matches have no anchor.
-                if output.local_dir.is_empty() {
-                    let pattern = OutputPattern { text: output.local_pattern(), is_glob };
+                if output.prefix_len() == 0 {
+                    let pattern = output.local_pattern();
                     self.add_dir_writer(pattern.literal_prefix(), job_index);
                     self.glob_outputs.push((pattern, job_index));
                 } else {
@@ -128,7 +126,7 @@ impl OutputIndex {
                 }
                 continue;
             }
-            let path = output.local_path(&output.pattern.text).into_os_string().into_vec();
+            let path = output.declared_path();
             self.add_dir_writer(&path, job_index);
             match self.first_writers.entry(path) {
                 hash_map::Entry::Vacant(vacant) => {
@@ -175,8 +173,8 @@ impl OutputIndex {
 
     /// Indexes a job as a writer of each directory that is followed by a slash in `path`.
     fn add_dir_writer(&mut self, path: &[u8], job_index: usize) {
-        for prefix_len in path.iter().enumerate().filter(|(_, byte)| **byte == b'/').map(|(offset, _)| offset) {
-            self.dir_writers.entry(path[..prefix_len].to_vec()).or_default().insert(job_index);
+        for dir in parent_dirs(path) {
+            self.dir_writers.entry(dir.to_vec()).or_default().insert(job_index);
         }
     }
 
@@ -188,12 +186,12 @@ impl OutputIndex {
             let is_dependency =
                 |producer: &usize| *producer != job_index && self.graph.depends_on(job_index, *producer);
             // A pattern or a directory may also cover files that the job does not write, so only exact paths count.
-            let writers = [&self.first_writers, &self.last_writers].map(|writers| writers.get(&input.local_path));
+            let writers = [&self.first_writers, &self.last_writers].map(|writers| writers.get(input.pattern.text()));
             if let Some(producer) = writers.into_iter().flatten().map(|(job, _)| *job).find(is_dependency) {
                 let name = &entries[producer].job.name;
                 let message = format!(
                     "'{}' is read when the batch starts, before '{name}' writes it",
-                    printable_path(&input.local_path)
+                    printable_path(input.pattern.text())
                 );
                 let hint = if *key == "array" {
                     format!("add from = \"{name}\" to the axis")
@@ -252,18 +250,22 @@ impl OutputIndex {
     pub(super) fn defer_shared_inputs(&self, job: &mut Job, job_index: usize, base_dir: &Path) {
         let is_dependency = |producer: &usize| self.graph.depends_on(job_index, *producer);
         let is_produced = |input: &mut DeclaredInput| {
-            let (full_producers, partial_producers) = self.find_producers(input);
+            let (full_producers, partial_producers) = self.find_producers(&input.pattern);
             let is_entirely_produced = full_producers.iter().any(is_dependency);
             if input.task_path().is_empty() || exists_locally(input, base_dir) {
                 // Only shared inputs reach the setup script.
                 return is_entirely_produced && job.setup.is_none() && !input.task_path().is_empty();
             }
-            let is_in_output =
-                || self.find_producers(&DeclaredInput { is_glob: false, ..input.clone() }).0.iter().any(is_dependency);
+            let is_in_output = || {
+                self.find_producers(&LocalPattern::new(input.pattern.text(), /* is_glob */ false))
+                    .0
+                    .iter()
+                    .any(is_dependency)
+            };
             is_in_output() || partial_producers.iter().chain(&self.unknown_output_jobs).any(is_dependency)
         };
-        for DeclaredInput { local_path, prefix_len, .. } in job.shared_inputs.extract_if(.., is_produced) {
-            job.inputs.push(InputSpec::Path(Template::from(&declaration_of(&local_path, prefix_len)[..]).into()));
+        for DeclaredInput { pattern, prefix_len, .. } in job.shared_inputs.extract_if(.., is_produced) {
+            job.inputs.push(InputSpec::Path(Template::from(&declaration_of(pattern.text(), prefix_len)[..]).into()));
         }
     }
 
@@ -275,9 +277,9 @@ impl OutputIndex {
         job_index: usize,
         base_dir: &Path,
     ) -> Result<(), MessageAndHint> {
-        let printable_path = printable(&String::from_utf8_lossy(&input.local_path));
+        let printable_path = printable_path(input.pattern.text());
         let exists_locally = || exists_locally(input, base_dir);
-        let (full_producers, partial_producers) = self.find_producers(input);
+        let (full_producers, partial_producers) = self.find_producers(&input.pattern);
         if full_producers.iter().chain(&*partial_producers).any(|producer| self.graph.depends_on(job_index, *producer))
         {
             return Ok(());
@@ -309,7 +311,7 @@ impl OutputIndex {
             }
             // Accept the input if the index may be missing its producer, or if the input already exists. A glob is not
             // expanded until its task is ready, so it does not have to match anything yet.
-            None if !self.is_complete || input.is_glob || input.is_optional || exists_locally() => Ok(()),
+            None if !self.is_complete || input.pattern.is_glob() || input.is_optional() || exists_locally() => Ok(()),
             // A dependency whose outputs are unknown might produce the file.
             None if self
                 .unknown_output_jobs
@@ -332,22 +334,17 @@ impl OutputIndex {
     ///
     /// A job produces all of an input if it outputs that path or one of its ancestor directories. It produces part of
     /// an input if it outputs a file inside that directory, or a file that matches that glob.
-    fn find_producers(&self, input: &DeclaredInput) -> (BTreeSet<usize>, Cow<'_, BTreeSet<usize>>) {
-        let path = &input.local_path;
-        if input.is_glob {
-            let pattern = OutputPattern { text: path.clone(), is_glob: true };
+    fn find_producers(&self, input: &LocalPattern) -> (BTreeSet<usize>, Cow<'_, BTreeSet<usize>>) {
+        let Some(path) = input.as_literal() else {
             let candidates = self.first_writers.iter().take(self.reserve_comparisons(self.first_writers.len()));
-            let matching_jobs = candidates.filter(|(path, _)| pattern.matches(path)).map(|(_, (job, _))| *job);
+            let matching_jobs = candidates.filter(|(path, _)| input.expands_to(path)).map(|(_, (job, _))| *job);
             return (BTreeSet::new(), Cow::Owned(matching_jobs.collect()));
-        }
-        let parent_lengths = path.iter().enumerate().filter(|(_, byte)| **byte == b'/').map(|(offset, _)| offset);
-        let path_producers = parent_lengths
-            .chain([path.len()])
-            .filter_map(|prefix_len| self.first_writers.get(&path[..prefix_len]))
-            .map(|(job, _)| *job);
+        };
+        let path_producers =
+            parent_dirs(path).chain([&path[..]]).filter_map(|path| self.first_writers.get(path)).map(|(job, _)| *job);
         let candidates = self.glob_outputs.iter().take(self.reserve_comparisons(self.glob_outputs.len()));
-        let glob_producers = candidates.filter(|(pattern, _)| pattern.covers(path)).map(|(_, job)| *job);
-        let partial_producers = self.dir_writers.get(path).map_or_else(Cow::default, Cow::Borrowed);
+        let glob_producers = candidates.filter(|(pattern, _)| pattern.covers_output(path)).map(|(_, job)| *job);
+        let partial_producers = self.dir_writers.get(&path[..]).map_or_else(Cow::default, Cow::Borrowed);
         (path_producers.chain(glob_producers).collect(), partial_producers)
     }
 
@@ -361,11 +358,11 @@ impl OutputIndex {
 }
 
 fn exists_locally(input: &DeclaredInput, base_dir: &Path) -> bool {
-    if !input.is_glob {
-        return base_dir.join(OsStr::from_bytes(&input.local_path)).exists();
+    match &input.pattern {
+        LocalPattern::Literal(path) => base_dir.join(path).exists(),
+        // A directory that cannot be read is reported when the input is listed.
+        LocalPattern::Glob(glob) => !glob::expand(&LocalFiles(base_dir), glob).is_ok_and(|paths| paths.is_empty()),
     }
-    // A directory that cannot be read is reported when the input is listed.
-    !glob::expand(&LocalFiles(base_dir), &input.local_path).is_ok_and(|paths| paths.is_empty())
 }
 
 /// Describes why the path of an input or an output is invalid for one row.

@@ -6,7 +6,7 @@ use titan_proto::files::{outside, parent_dirs};
 
 use super::JobEntry;
 use super::output_index::MAX_CHECKED_TASKS;
-use super::path_shape::{PathShape, input_templates, known_part, text_with_unknowns};
+use super::path_shape::{PathShape, known_part, read_paths, text_with_unknowns};
 use crate::batch::row_paths::NamedDirectories;
 use crate::batch::translate::TranslatedPaths;
 use crate::batch::{InputSpec, Job, JobValues, PathTemplate};
@@ -44,7 +44,7 @@ fn count_reached_parents(entry: &JobEntry) -> usize {
     let count = |path: &[u8]| {
         job.derived.project_dir.local_path(path).split(|byte| *byte == b'/').take_while(|name| *name == b"..").count()
     };
-    let mut highest = job.shared_inputs.iter().map(|input| count(&input.local_path)).max().unwrap_or(0);
+    let mut highest = job.shared_inputs.iter().map(|input| count(input.pattern.text())).max().unwrap_or(0);
     for path in job.inputs.iter().filter_map(InputSpec::source).chain(&job.outputs) {
         for (values, number) in rows_with_distinct_starts(entry, path) {
             highest = highest.max(count(&path.expand_text(&values, number)));
@@ -128,10 +128,9 @@ fn output_paths(entry: &JobEntry) -> TranslatedPaths {
 fn find_named_directories(entries: &[JobEntry]) -> NamedDirectories {
     let mut directories = NamedDirectories::default();
     for job in entries.iter().map(|entry| &entry.job) {
-        let shared = job.shared_inputs.iter().map(|input| input.local_path.clone());
         let globs = job.derived.axis_files.iter().map(|query| query.path.clone());
         let outputs = job.outputs.iter().map(|output| text_with_unknowns(output));
-        let inputs = input_templates(job).map(text_with_unknowns).chain(shared).chain(globs);
+        let inputs = read_paths(job).chain(globs);
         directories.writable.extend(outputs.filter_map(|text| named_path(job, &text)));
         directories.readable.extend(inputs.filter_map(|text| named_path(job, &text)));
     }
@@ -141,5 +140,6 @@ fn find_named_directories(entries: &[JobEntry]) -> NamedDirectories {
 
 /// Returns the part of a declared path that is the same for all tasks, if it is outside the project.
 fn named_path(job: &Job, text: &[u8]) -> Option<Vec<u8>> {
-    Some(job.derived.project_dir.local_path(known_part(text))).filter(|path| outside::is_outside(path) && path != b"/")
+    Some(job.derived.project_dir.local_path(known_part(text)).to_vec())
+        .filter(|path| outside::is_outside(path) && path != b"/")
 }

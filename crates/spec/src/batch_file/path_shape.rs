@@ -1,15 +1,20 @@
 //! Compares the paths of jobs before their placeholders and wildcards are expanded.
 
 use titan_config::templates::{Placeholder, Template};
+use titan_proto::files::{LocalPath, parent_dirs};
 
-use crate::batch::{InputSpec, Job};
+use crate::batch::{Job, JobRead};
 
 /// Stands for a placeholder in a [`PathShape`]. No path contains it.
 const UNKNOWN_TEXT: u8 = 0;
 
-/// Returns the local paths of a job's own inputs, and of its stdin.
-pub(super) fn input_templates(job: &Job) -> impl Iterator<Item = &Template> {
-    job.inputs.iter().filter_map(InputSpec::source).map(|path| &path.template).chain(job.stdin.file())
+/// Returns the local paths that a job reads, with [`UNKNOWN_TEXT`] for their placeholders.
+pub(super) fn read_paths(job: &Job) -> impl Iterator<Item = Vec<u8>> {
+    job.reads().into_iter().filter_map(|read| match read {
+        JobRead::Shared(input) => Some(input.pattern.text().to_vec()),
+        JobRead::Input(path) | JobRead::Stdin(path) => Some(text_with_unknowns(path)),
+        JobRead::Project | JobRead::Outputs(_) | JobRead::Rows(_) => None,
+    })
 }
 
 /// Expands the constants of a template, and replaces its other placeholders with [`UNKNOWN_TEXT`].
@@ -41,8 +46,7 @@ impl PathShape {
     }
 
     pub(super) fn new(path: &[u8]) -> Self {
-        let names: Vec<&[u8]> = path.split(|byte| *byte == b'/').filter(|name| !matches!(*name, b"" | b".")).collect();
-        let text = names.join(&b'/');
+        let text = LocalPath::new(path);
         let is_unknown = |byte: &u8| *byte == UNKNOWN_TEXT || b"*?[]{}\\".contains(byte);
         let prefix = match text.iter().position(is_unknown) {
             Some(first) => text[..first].to_vec(),
@@ -50,7 +54,8 @@ impl PathShape {
             None => [&text[..], b"/"].concat(),
         };
         let suffix = text.rsplit(is_unknown).next().unwrap_or_default().to_vec();
-        Self { prefix, suffix, component_count: names.len(), is_literal: !text.iter().any(is_unknown) }
+        let component_count = parent_dirs(&text).count() + usize::from(!text.is_empty());
+        Self { prefix, suffix, component_count, is_literal: !text.iter().any(is_unknown) }
     }
 
     pub(super) fn has_known_start(&self) -> bool {

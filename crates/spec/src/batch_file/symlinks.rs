@@ -10,7 +10,7 @@ use titan_config::toml_file::ErrorCollector;
 use titan_fs::{normalize, parent_dir};
 
 use super::JobEntry;
-use super::path_shape::{PathShape, input_templates, text_with_unknowns};
+use super::path_shape::{PathShape, read_paths, text_with_unknowns};
 use super::temporary::find_successors;
 use super::validate::find_dependents;
 use crate::batch::{Batch, Job};
@@ -71,8 +71,7 @@ fn find_linked_reads(jobs: &[&Job], base_dir: &Path) -> Vec<LinkedRead> {
     let base_dir = base_dir.canonicalize().unwrap_or_else(|_| base_dir.to_owned());
     let (mut inputs, mut outputs) = (Vec::new(), Vec::new());
     for (index, job) in jobs.iter().enumerate() {
-        let shared = job.shared_inputs.iter().map(|input| input.local_path.clone());
-        for text in input_templates(job).map(text_with_unknowns).chain(shared) {
+        for text in read_paths(job) {
             inputs.push((index, ResolvedPath::new(&base_dir, &text, /* follows_last */ true)));
         }
         // An output that starts with a placeholder would overlap with every path in the project.

@@ -6,9 +6,9 @@ use titan_config::toml_file::ErrorCollector;
 use titan_proto::id::JobId;
 
 use super::JobEntry;
-use super::path_shape::{PathShape, input_templates};
+use super::path_shape::PathShape;
 use super::validate::find_dependents;
-use crate::batch::{Job, JobValues};
+use crate::batch::{Job, JobRead};
 
 /// `entries` must be in topological order.
 pub(super) fn find_consumers(entries: &mut [JobEntry], errors: &mut ErrorCollector) {
@@ -60,12 +60,11 @@ pub(super) fn find_successors(job: usize, dependents: &[Vec<usize>]) -> BTreeSet
 }
 
 fn may_read(job: &Job, producer: JobId, outputs: &[PathShape]) -> bool {
-    let reads_rows =
-        matches!(&job.values, JobValues::Deferred(array) if array.definition.producers().contains(&producer));
-    let inputs = input_templates(job).map(|input| PathShape::of_template(input, job));
-    let mut inputs = inputs.chain(job.shared_inputs.iter().map(|input| PathShape::new(&input.local_path)));
-    job.sync.is_some()
-        || reads_rows
-        || job.input_jobs().any(|other| other == producer)
-        || inputs.any(|input| outputs.iter().any(|output| output.may_overlap(&input)))
+    let overlaps = |input: PathShape| outputs.iter().any(|output| output.may_overlap(&input));
+    job.reads().into_iter().any(|read| match read {
+        JobRead::Project => true,
+        JobRead::Outputs(other) | JobRead::Rows(other) => other == producer,
+        JobRead::Shared(input) => overlaps(PathShape::new(input.pattern.text())),
+        JobRead::Input(path) | JobRead::Stdin(path) => overlaps(PathShape::of_template(path, job)),
+    })
 }

@@ -103,6 +103,35 @@ fn files_are_kept_until_every_consumer_in_the_file_has_completed() {
 }
 
 #[test]
+fn files_are_kept_for_a_failed_task_that_does_not_declare_them() {
+    for keys in ["after = ['use'] | shell = 'cat tmp/t go'", "after = ['make'] | shell = 'sh read.sh'"] {
+        let consumer = "name = 'use' | inputs = [{ job = 'make' }] | shell = 'true'";
+        let env = project("", &[MAKE, consumer, &format!("name = 'other' | retries = 0 | {keys}")]);
+        env.write("in", "1\n");
+        env.write("read.sh", "cat tmp/t go");
+        try_run(&env, "").assert_exit_code(1);
+        assert_eq!(env.read_text("tmp/t"), "1\n", "{keys}");
+        env.write("go", "");
+        assert_eq!(sorted_lines(&sh(&env, "$titan resume --retry-failed")), "1", "{keys}");
+        assert!(!env.path("tmp/t").exists(), "{keys}");
+    }
+}
+
+#[test]
+fn consumer_may_spell_the_path_differently() {
+    for mode in ALL_MODES {
+        for (output, input) in [("./tmp/./t", "tmp/t"), ("tmp//./t", "./tmp/./[[:lower:]]")] {
+            let make = format!("name = 'make' | shell = 'echo 1 > t' | outputs = ['{output}'] | temporary = true");
+            let consumer =
+                format!("name = 'use' | after = ['make'] | inputs = ['{input}'] | shell = 'cat $(find * -type f)'");
+            let env = with_host(project("", &[&make, &consumer]));
+            assert_eq!(printed(&env, &format!("{mode} --reuse")), "1", "{mode} {input}");
+            assert_eq!(predictions(&env, mode), ["make: reused", "use: reused"], "{mode} {input}");
+        }
+    }
+}
+
+#[test]
 fn interrupted_batch_keeps_the_files_for_its_resume() {
     let env = pair();
     set_hook(&env, &format!("touch {}; sleep 600", env.path("begun").display()));

@@ -115,12 +115,7 @@ fn print_command_task(batch: &Batch, job: &Job, array: &TaskArray, index: u32) -
     let task_number = u64::from(index) + 1;
     print_limits(&format!("    task {task_number}"), job, &values, sequence_number);
     if task_number <= MAX_INSPECTED_TASKS {
-        print_input_summary(
-            &format!("    task {task_number}"),
-            &batch.root,
-            &files.inputs,
-            !job.dependencies.is_empty(),
-        );
+        print_input_summary(&format!("    task {task_number}"), &batch.root, &files, !job.dependencies.is_empty());
     }
     Ok(())
 }

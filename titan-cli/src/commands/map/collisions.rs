@@ -6,13 +6,13 @@ use std::collections::HashMap;
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 
-use titan_config::text::printable;
 use titan_config::values::combine::ValueRow;
 use titan_engine::tasks::command::task_files;
 use titan_project::files::TaskFiles;
 use titan_project::snapshot::list_shared_inputs;
+use titan_proto::files::LocalPath;
 use titan_spec::batch::{Batch, Job};
-use titan_spec::paths::DeclaredOutput;
+use titan_spec::paths::{DeclaredOutput, printable_path};
 
 use crate::exit::{self, CliError};
 
@@ -29,13 +29,12 @@ pub(super) fn check<'v>(
     value_rows: impl Iterator<Item = &'v ValueRow>,
 ) -> Result<(), CliError> {
     // Maps each output path to the number and values of the first task that declares it.
-    let mut first_writers: HashMap<Vec<u8>, (u64, &ValueRow)> = HashMap::new();
+    let mut first_writers: HashMap<LocalPath, (u64, &ValueRow)> = HashMap::new();
     for (task_number, values) in (1..).zip(value_rows) {
         let files = task_files(job, values, task_number, /* runs_in_scratch */ true).unwrap_or_default();
         for output in files.outputs.iter().filter(|output| !output.pattern.is_glob) {
-            let (first_task_number, first_values) = *first_writers
-                .entry(output.declared_path().into_os_string().into_encoded_bytes())
-                .or_insert((task_number, values));
+            let (first_task_number, first_values) =
+                *first_writers.entry(output.declared_path()).or_insert((task_number, values));
             // Tasks with the same values probably write the same content.
             if first_values == values || !is_certainly_file(batch, output) {
                 continue;
@@ -46,7 +45,7 @@ pub(super) fn check<'v>(
             let path = output.declared_path();
             let message = format!(
                 "tasks {first_task_number} and {task_number} would both write the output {}",
-                printable(&path.to_string_lossy())
+                printable_path(&path)
             );
             let hint = "give each task its own output with a placeholder such as {} or {#}, in both -o and the command; to skip this \
                         check, use --no-stage-check";
@@ -67,7 +66,7 @@ fn is_certainly_file(batch: &Batch, output: &DeclaredOutput) -> bool {
 
 /// Returns `true` if `output` is also an input of the task. Tasks that leave such a file unchanged do not collide.
 fn is_input(batch: &Batch, job: &Job, files: &TaskFiles, output: &DeclaredOutput) -> bool {
-    let task_inputs = titan_project::files::listing::list(&batch.root, &files.inputs).unwrap_or_default();
+    let task_inputs = titan_project::files::listing::list(&batch.root, files.inputs()).unwrap_or_default();
     let shared_inputs = list_shared_inputs(batch, job, None).unwrap_or_default().files;
-    task_inputs.iter().chain(&shared_inputs).any(|input| input.task_path == output.pattern.text)
+    task_inputs.iter().chain(&shared_inputs).any(|input| *input.task_path == *output.pattern.text)
 }

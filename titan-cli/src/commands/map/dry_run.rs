@@ -46,7 +46,7 @@ fn show_task(job: &Job, values: &[Vec<u8>], task_number: u64) -> Result<(), CliE
         Ok(files) => {
             print_task(&command, &files)?;
             if task_number <= MAX_INSPECTED_TASKS {
-                print_input_summary(&label, Path::new(""), &files.inputs, /* has_dependencies */ false);
+                print_input_summary(&label, Path::new("."), &files, /* has_dependencies */ false);
             }
         }
         Err(error) => {

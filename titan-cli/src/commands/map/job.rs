@@ -19,7 +19,7 @@ use titan_spec::batch::persistent::PersistentError;
 use titan_spec::batch::{Batch, InputSpec, Job, JobBuilder, LimitTemplates, PathTemplate, RunSpec, StdinSpec, Workdir};
 use titan_spec::batch::{Limits, PackageEnvironment, VenvSource};
 use titan_spec::glob::ExcludePattern;
-use titan_spec::paths::{DeclaredInput, PathError};
+use titan_spec::paths::{DeclaredInput, InputKind, PathError};
 use titan_spec::project_dir::ProjectDir;
 
 use super::args::{MapArgs, ValueOptions};
@@ -53,7 +53,7 @@ pub(crate) fn build(
         DeclaredInput::new_shared(text.as_bytes(), is_glob).map_err(|error| usage_error("--base", &error))
     });
     let packages = files.package.iter().map(|text| match DeclaredInput::new(text.as_bytes(), false) {
-        Ok(input) => Ok(DeclaredInput { is_package: true, ..input }),
+        Ok(input) => Ok(DeclaredInput { kind: InputKind::Package, ..input }),
         Err(error) => Err(usage_error("--package", &error)),
     });
     let parse_limit = |text: &str| parse_template(text.as_ref(), parser);

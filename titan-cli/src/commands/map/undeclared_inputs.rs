@@ -48,7 +48,7 @@ pub(super) fn check(
     // Ignore a missing input here. Its task reports the error when it runs.
     let declared_inputs: LazyCell<Vec<InputFile>, _> = LazyCell::new(|| {
         let shared_inputs = list_shared_inputs(batch, job, None).unwrap_or_default().files;
-        shared_inputs.into_iter().chain(listing::list(Path::new(""), &files.inputs).unwrap_or_default()).collect()
+        shared_inputs.into_iter().chain(listing::list(&batch.root, files.inputs()).unwrap_or_default()).collect()
     });
     let is_undeclared_file = |arg: &[u8]| {
         let path = Path::new(OsStr::from_bytes(arg));
@@ -57,7 +57,7 @@ pub(super) fn check(
         // directory.
         let canonical_path = std::fs::canonicalize(path).unwrap_or_default();
         path.is_file()
-            && !declared_inputs.iter().any(|input| input.task_path == task_path || input.local_path == canonical_path)
+            && !declared_inputs.iter().any(|input| *input.task_path == *task_path || input.local_path == canonical_path)
     };
     let is_output = |arg: &[u8]| files.outputs.iter().any(|output| output.pattern.covers(arg.trim_prefix(b"./")));
     let undeclared_error = |arg: &[u8], option: &str| {

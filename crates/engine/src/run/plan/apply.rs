@@ -7,14 +7,15 @@ use titan_config::Error;
 use titan_manager::journal::{JournalEntry, OutputNoteKind, RowChunk};
 use titan_manager::{ManagerRecord, TaskLifecycle, TaskOutcome};
 use titan_project::commit::{CommitOutcome, Committer, ProjectContext};
+use titan_project::reads::InputCaveats;
 use titan_project::reuse::Reuse;
 use titan_project::snapshot::InputSnapshot;
+use titan_proto::files::LocalPath;
 use titan_proto::id::{JobId, TaskId};
 use titan_spec::batch::TaskArray;
 use titan_system::now_ms;
 
 use super::{JobPlan, Plan, Prediction, ReusedTask};
-use crate::driver::staging::InputCaveats;
 use crate::run::PreparedBatch;
 use crate::tasks::inputs;
 
@@ -83,7 +84,8 @@ impl PreparedBatch<'_> {
     ) -> Result<(), Error> {
         let mut entries = self.reuse.accept(task, reuse);
         if let (Some(result), Some(committer)) = (self.reuse.take_uncommitted_result(task), committer) {
-            let files = self.jobs[task.job.0 as usize].tasks.to_job_tasks().files(task.index).unwrap_or_default();
+            let files =
+                self.jobs[task.job.0 as usize].tasks.to_job_tasks().declared_files(task.index).unwrap_or_default();
             let mut outcome: CommitOutcome = committer.commit_reused_result(task, &result, &files)?;
             outcome.notes.extend(input_notes(caveats));
             entries.extend(committer.publish(task, &outcome));
@@ -103,6 +105,6 @@ impl PreparedBatch<'_> {
     }
 }
 
-fn input_notes(caveats: InputCaveats) -> impl Iterator<Item = (Vec<u8>, OutputNoteKind)> {
+fn input_notes(caveats: InputCaveats) -> impl Iterator<Item = (LocalPath, OutputNoteKind)> {
     caveats.into_iter().map(|(caveat, path)| (path, OutputNoteKind::Caveat(caveat)))
 }

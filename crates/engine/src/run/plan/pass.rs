@@ -9,14 +9,15 @@ use titan_config::Error;
 use titan_config::values::combine::ValueRow;
 use titan_project::environment::Environment;
 use titan_project::files::TaskFiles;
+use titan_project::reads::InputCaveats;
 use titan_project::reuse::{RerunReason, Reuse, ReuseCache};
+use titan_project::staging::InputStager;
 use titan_proto::id::{JobId, TaskId};
 use titan_spec::batch::{Batch, Job};
 use titan_spec::paths::DeclaredOutput;
 
 use super::pending::{PendingTasks, find_partner, has_task_of};
 use super::{JobPlan, Plan, PlanOptions, Prediction, ReusedTask};
-use crate::driver::staging::{InputCaveats, StagingContext};
 use crate::run::{PreparedBatch, temporary};
 use crate::tasks::spec::{PreparedJob, PreparedTasks};
 use crate::tasks::{JobTasks, rows};
@@ -43,7 +44,7 @@ pub(super) enum PassOutcome {
 pub(super) struct Pass {
     batch: Arc<Batch>,
     jobs: Vec<PlannedJob>,
-    context: StagingContext,
+    stager: InputStager,
     reuse: ReuseCache,
     needed: NeededTasks,
     plan: Plan,
@@ -111,7 +112,7 @@ impl Pass {
         Ok(Self {
             batch,
             jobs,
-            context: prepared.staging_context(prepared.restore_versions()),
+            stager: prepared.input_stager(prepared.restore_versions()),
             reuse: prepared.reuse.for_planning(),
             needed,
             plan: Plan { options, ..Plan::default() },
@@ -172,7 +173,7 @@ impl Pass {
                 self.pending.add(first_task, matches!(prediction, Prediction::WillRun(_)), &outputs);
                 self.unsettled.insert(first_task);
                 self.plan.jobs[job.0 as usize].predictions.push(prediction);
-                let producers = temporary::absent_inputs_of_job(&self.batch, job, &self.context.committed_outputs);
+                let producers = temporary::absent_inputs_of_job(&self.batch, job, &self.stager.versions);
                 self.absent_inputs.insert(first_task, producers);
                 0
             }
@@ -180,7 +181,7 @@ impl Pass {
     }
 
     fn read_rows(&self, job: JobId) -> Result<Vec<ValueRow>, Prediction> {
-        let (tasks, versions) = (&self.jobs[job.0 as usize].tasks, &self.context.committed_outputs);
+        let (tasks, versions) = (&self.jobs[job.0 as usize].tasks, &self.stager.versions);
         let array = tasks.deferred_array().expect("only a deferred array has rows to read");
         let producers = array.definition.producers();
         for dependency in &self.job(job).dependencies {
@@ -191,9 +192,7 @@ impl Pass {
                 return Err(self.after(dependency.job));
             }
         }
-        let rows = self
-            .context
-            .read_rows(array)
+        let rows = rows::read(array, &self.stager)
             .map(|new| new.rows)
             .or_else(|error| self.reuse.recorded_rows(job, array, versions).ok_or(error));
         let rows = rows.and_then(|rows| rows::install(job, rows.clone(), &**tasks, versions).map(|_| rows));
@@ -213,9 +212,7 @@ impl Pass {
     fn find_unsettled_predecessor(&self, task: TaskId) -> Option<JobId> {
         let mut services = self.job(task.job).dependencies.iter().map(|dependency| dependency.job);
         let service = services.find(|job| self.job(*job).service.is_some() && has_task_of(&self.unsettled, *job));
-        service.or_else(|| {
-            find_partner(task, &self.unsettled, &BTreeSet::new(), &self.context.committed_outputs.lock().order)
-        })
+        service.or_else(|| find_partner(task, &self.unsettled, &BTreeSet::new(), &self.stager.versions.lock().order))
     }
 
     fn decide_row(&self, job: JobId, row: u32) -> Decision {
@@ -223,12 +220,13 @@ impl Pass {
     }
 
     fn decide(&self, task: TaskId) -> Result<(Reuse, InputCaveats), Prediction> {
-        let (planned, versions) = (&self.jobs[task.job.0 as usize], &self.context.committed_outputs);
+        let (planned, versions) = (&self.jobs[task.job.0 as usize], &self.stager.versions);
         if let Some(reason) = self.needed.reasons.get(&task) {
             return Err(Prediction::WillRun(reason.clone()));
         }
         let tasks = &*planned.tasks;
-        let mut signature = self.context.definition(task, tasks).ok_or(Prediction::WillRun(RerunReason::Service))?;
+        let definition = tasks.signature(task.index).ok_or(Prediction::WillRun(RerunReason::Service))?;
+        let mut signature = self.stager.with_environment(task.job, definition);
         let unless_changed =
             |prediction| self.reuse.definition_change(task.job, &signature).map_or(prediction, Prediction::WillRun);
         if self.plan.options.is_detached
@@ -236,25 +234,24 @@ impl Pass {
         {
             return Err(unless_changed(self.after(predecessor)));
         }
-        if !self.pending.all.is_empty() && !self.job(task.job).dependencies.is_empty() {
-            let (files, named_paths) =
-                (tasks.files(task.index).unwrap_or_default(), tasks.named_paths(task.index).local);
-            let producer =
-                self.pending.find_producer(task, (&files, &named_paths), &self.batch, &versions.lock().order);
-            if let Some(producer) = producer {
-                return Err(unless_changed(Prediction::DependsOn(producer)));
-            }
+        let files = tasks.files(task.index);
+        if let Ok(TaskFiles { reads, .. }) = &files
+            && !self.pending.all.is_empty()
+            && !self.job(task.job).dependencies.is_empty()
+            && let Some(producer) = self.pending.find_producer(task, reads, &self.batch, &versions.lock().order)
+        {
+            return Err(unless_changed(Prediction::DependsOn(producer)));
         }
         let partner_among = |among, ignored_jobs| find_partner(task, among, ignored_jobs, &versions.lock().order);
         let no_jobs = BTreeSet::new();
-        let caveats = self.context.sign(task, tasks, &mut signature).map_err(|error| {
+        let caveats = files.and_then(|files| Ok(self.stager.sign(task, &files, &mut signature)?)).map_err(|error| {
             // A pending task may create a missing input without declaring it.
             let predecessor = partner_among(&self.pending.all, &no_jobs);
             predecessor.map_or_else(|| Prediction::WillFail(error.to_string()), Prediction::DependsOn)
         })?;
         let consumer = self.needed.consumer_of(task);
         let may_be_absent = planned.may_have_absent_outputs;
-        let found = self.reuse.find(task, &signature, versions, &self.context.hasher, may_be_absent);
+        let found = self.reuse.find(task, &signature, versions, &self.stager.hasher, may_be_absent);
         let follows_running_task = partner_among(&self.pending.running, &signature.producers).is_some();
         let undecided_job =
             if follows_running_task { None } else { partner_among(&self.pending.all, &signature.producers) };
@@ -301,7 +298,7 @@ impl Pass {
         if reuse.result.has_absent_files() {
             self.note_absent_inputs(task);
         }
-        self.reuse.assume_reused(task, &reuse, &self.context.committed_outputs, &self.context.hasher.version_store)?;
+        self.reuse.assume_reused(task, &reuse, &self.stager.versions, &self.stager.hasher.version_store)?;
         let is_settled = self.unsettled.is_empty() || self.find_unsettled_predecessor(task).is_none();
         self.unsettled.extend((!is_settled).then_some(task));
         self.plan.reused.insert(task, ReusedTask { reuse, caveats, is_settled });
@@ -310,7 +307,7 @@ impl Pass {
 
     fn add_pending(&mut self, task: TaskId, prediction: &Prediction) {
         let planned = &self.jobs[task.job.0 as usize];
-        let TaskFiles { mut outputs, .. } = planned.tasks.files(task.index).unwrap_or_default();
+        let TaskFiles { mut outputs, .. } = planned.tasks.declared_files(task.index).unwrap_or_default();
         outputs.extend(planned.kernel_outputs.get((task.index / planned.group_size) as usize).cloned().flatten());
         self.pending.add(task, matches!(prediction, Prediction::WillRun(_)), &outputs);
         if self.job(task.job).service.is_none() {
@@ -323,8 +320,7 @@ impl Pass {
     }
 
     fn note_absent_inputs(&mut self, task: TaskId) {
-        let producers =
-            temporary::absent_inputs(task, &*self.jobs[task.job.0 as usize].tasks, &self.context.committed_outputs);
+        let producers = temporary::absent_inputs(task, &*self.jobs[task.job.0 as usize].tasks, &self.stager.versions);
         if !producers.is_empty() {
             self.absent_inputs.insert(task, producers);
         }

@@ -2,12 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use titan_project::files::TaskFiles;
-use titan_proto::files::{OutputPattern, has_glob, unescape_glob};
+use titan_proto::files::LocalPattern;
 use titan_proto::id::{JobId, TaskId};
-use titan_spec::batch::Batch;
+use titan_spec::batch::{Batch, Read};
 use titan_spec::order::{TaskOrder, TaskSet};
-use titan_spec::paths::{DeclaredOutput, path_to_bytes};
+use titan_spec::paths::DeclaredOutput;
 
 #[derive(Default)]
 pub(super) struct PendingTasks {
@@ -22,46 +21,46 @@ impl PendingTasks {
     pub(super) fn add(&mut self, task: TaskId, will_run: bool, outputs: &[DeclaredOutput]) {
         self.all.insert(task);
         self.running.extend(will_run.then_some(task));
-        for pattern in outputs.iter().map(DeclaredOutput::local_pattern) {
-            let prefix = if has_glob(&pattern) {
-                path_prefix(&pattern, true)
-            } else {
-                path_prefix(&unescape_glob(&pattern), false)
-            };
-            self.by_output.entry(prefix).or_default().insert(task);
+        for output in outputs {
+            self.by_output.entry(path_prefix(&output.local_pattern())).or_default().insert(task);
         }
     }
 
-    /// Returns a job with a pending task whose outputs `task` may receive, or reads through `named_paths`.
+    /// Returns a job with a pending task whose outputs may be among the `reads` of `task`.
     pub(super) fn find_producer(
         &self,
         task: TaskId,
-        (files, named_paths): (&TaskFiles, &BTreeSet<Vec<u8>>),
+        reads: &[Read],
         batch: &Batch,
         order: &TaskOrder,
     ) -> Option<JobId> {
         let predecessors: Vec<TaskSet> =
             order.ancestors(task.job).keys().rev().filter_map(|job| order.related_tasks(task, *job)).collect();
-        let is_input = |job: JobId| {
-            files.input_jobs.contains(&job) || (files.is_synced && batch.jobs[job.0 as usize].has_output_files())
+        let is_pending = |tasks: &&TaskSet| overlaps(tasks, &self.all);
+        let has_output_files = |tasks: &&TaskSet| batch.jobs[tasks.job.0 as usize].has_output_files();
+        let producer_of = |read: &Read| match read {
+            Read::Project => predecessors.iter().filter(has_output_files).find(is_pending).map(|tasks| tasks.job),
+            Read::Job(job) => predecessors.iter().find(|tasks| tasks.job == *job).filter(is_pending).map(|_| *job),
+            Read::Partners { dependency_index } => {
+                Some(&order.partners(task, *dependency_index).1).filter(is_pending).map(|tasks| tasks.job)
+            }
+            Read::Shared(_) | Read::Input(_) | Read::Chunk(_) | Read::Stdin(_) | Read::Named(_) => {
+                let mut writers = self.possible_writers(path_prefix(&read.pattern()?));
+                writers
+                    .find_map(|writers| predecessors.iter().find(|tasks| overlaps(tasks, writers)))
+                    .map(|tasks| tasks.job)
+            }
+            // The copy of the project is a read of its own, and the rest of the project is not part of a signature.
+            Read::NamedInCopy(_) | Read::WorkingDirectory => None,
         };
-        let partners = files.input_joins.iter().map(|index| order.partners(task, *index).1);
-        let mut producers = partners.chain(predecessors.iter().filter(|tasks| is_input(tasks.job)).cloned());
-        if let Some(tasks) = producers.find(|tasks| overlaps(tasks, &self.all)) {
-            return Some(tasks.job);
-        }
-        let inputs =
-            files.inputs.iter().chain(&files.shared_inputs).map(|input| path_prefix(&input.local_path, input.is_glob));
-        let split_file = files.chunk.iter().map(|chunk| path_prefix(path_to_bytes(&chunk.path), false));
-        let named = named_paths.iter().map(|glob| path_prefix(glob, has_glob(glob)));
-        inputs.chain(split_file).chain(named).find_map(|prefix| {
-            let above = (0..prefix.len()).filter_map(|length| self.by_output.get(&prefix[..length]));
-            let below = self.by_output.range(prefix.clone()..).take_while(|(output, _)| output.starts_with(&prefix));
-            let mut writers = above.chain(below.map(|(_, tasks)| tasks));
-            writers
-                .find_map(|writers| predecessors.iter().find(|tasks| overlaps(tasks, writers)))
-                .map(|tasks| tasks.job)
-        })
+        reads.iter().find_map(producer_of)
+    }
+
+    /// Returns the sets of tasks whose outputs may overlap with a pattern that has this [`path_prefix`].
+    fn possible_writers(&self, prefix: Vec<u8>) -> impl Iterator<Item = &BTreeSet<TaskId>> {
+        let above: Vec<_> = (0..prefix.len()).filter_map(|length| self.by_output.get(&prefix[..length])).collect();
+        let below = self.by_output.range(prefix.clone()..).take_while(move |(output, _)| output.starts_with(&prefix));
+        above.into_iter().chain(below.map(|(_, tasks)| tasks))
     }
 }
 
@@ -86,11 +85,9 @@ fn overlaps(tasks: &TaskSet, others: &BTreeSet<TaskId>) -> bool {
 }
 
 /// Returns a text such that two paths or globs can cover the same file only if one's text starts with the other's.
-fn path_prefix(path: &[u8], is_glob: bool) -> Vec<u8> {
-    let prefix = if is_glob {
-        OutputPattern { text: path.to_vec(), is_glob }.literal_prefix().to_vec()
-    } else {
-        [path, b"/"].concat()
-    };
-    prefix.trim_prefix(b"./").to_vec()
+fn path_prefix(pattern: &LocalPattern) -> Vec<u8> {
+    match pattern {
+        LocalPattern::Literal(path) if !path.is_empty() => [path, &b"/"[..]].concat(),
+        _ => pattern.literal_prefix().to_vec(),
+    }
 }

@@ -2,12 +2,10 @@
 
 use std::fs::{self, Metadata};
 use std::os::unix::fs::MetadataExt;
-use std::path::Path;
 
 use titan_fs::UMASK;
 use titan_manager::journal::{CommittedContent, FileAttributes, OutputCaveat, OutputNoteKind};
-use titan_proto::files::{ContentSource, DEFAULT_MODES, FileEntry, FileEntryKind, UNCHANGED_DIR_FLAG};
-use titan_spec::paths::path_to_bytes;
+use titan_proto::files::{ContentSource, DEFAULT_MODES, FileEntry, FileEntryKind, LocalPath, UNCHANGED_DIR_FLAG};
 
 use super::{EntryDestination, ResultUnpacker, UnpackedEntry};
 use crate::commit::modes::{DirectoryMode, ModeChange, PERMISSION_BITS, is_executable, output_mode};
@@ -47,9 +45,9 @@ impl ResultUnpacker<'_> {
         !content.is_symlink() && (is_hidden_by_umask || differs_from_explicit_mode(attributes.mode))
     }
 
-    pub(super) fn add_mode_caveat(&mut self, local_path: &Path) {
+    pub(super) fn add_mode_caveat(&mut self, local_path: &LocalPath) {
         if !self.committer.project.is_on_host() {
-            self.notes.push((path_to_bytes(local_path).to_vec(), OutputNoteKind::Caveat(OutputCaveat::UncertainMode)));
+            self.notes.push((local_path.clone(), OutputNoteKind::Caveat(OutputCaveat::UncertainMode)));
         }
     }
 
@@ -60,7 +58,7 @@ impl ResultUnpacker<'_> {
     pub(super) fn compute_attributes(
         &mut self,
         sent_entry: &FileEntry,
-        local_path: &Path,
+        local_path: &LocalPath,
         destination: &EntryDestination,
         declaration: OutputDeclaration,
     ) -> FileAttributes {
@@ -95,10 +93,7 @@ impl ResultUnpacker<'_> {
                     && replaced_mode.is_some_and(is_executable)
                     && !is_executable(successor_mode)
                 {
-                    self.notes.push((
-                        path_to_bytes(local_path).to_vec(),
-                        OutputNoteKind::Caveat(OutputCaveat::NotExecutable),
-                    ));
+                    self.notes.push((local_path.clone(), OutputNoteKind::Caveat(OutputCaveat::NotExecutable)));
                 }
                 mode
             }
@@ -107,7 +102,7 @@ impl ResultUnpacker<'_> {
         FileAttributes { mode, mtime_ns: sent_entry.mtime_ns }
     }
 
-    pub(super) fn mode_change(&self, local_path: &Path) -> Option<ModeChange> {
+    pub(super) fn mode_change(&self, local_path: &LocalPath) -> Option<ModeChange> {
         self.changed_inputs.get(local_path)?.1.mode_change
     }
 }

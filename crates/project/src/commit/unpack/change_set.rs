@@ -7,6 +7,7 @@ use std::path::Path;
 use titan_config::paths::resolve_path;
 use titan_fs::parent_dir;
 use titan_manager::journal::{CommittedContent, CommittedFile, OutputCaveat, OutputNoteKind};
+use titan_proto::files::LocalPath;
 use titan_spec::paths::{DeclaredOutput, path_to_bytes};
 
 use super::{EntryDestination, ResultUnpacker, UnpackedEntry, WriteEvidence};
@@ -18,10 +19,10 @@ impl ResultUnpacker<'_> {
         let mut changes =
             ChangeSet { notes: [self.declared_output_caveats(), self.notes.clone()].concat(), ..ChangeSet::default() };
         let nonempty_dirs: BTreeSet<&[u8]> =
-            self.unpacked_entries.iter().map(|entry| path_to_bytes(parent_dir(&entry.local_path))).collect();
+            self.unpacked_entries.iter().map(|entry| path_to_bytes(parent_dir(entry.local_path.as_path()))).collect();
         let journaled_entries = self.unpacked_entries.iter().filter(|entry| {
             !entry.content.is_directory()
-                || self.needs_journal_entry(entry, nonempty_dirs.contains(path_to_bytes(&entry.local_path)))
+                || self.needs_journal_entry(entry, nonempty_dirs.contains(&entry.local_path[..]))
         });
         for &UnpackedEntry {
             ref temp_path,
@@ -38,7 +39,7 @@ impl ResultUnpacker<'_> {
                 && !content.is_symlink()
                 && content != CommittedContent::Deleted
             {
-                changes.notes.push((path_to_bytes(local_path).to_vec(), OutputNoteKind::Attributes(attributes)));
+                changes.notes.push((local_path.clone(), OutputNoteKind::Attributes(attributes)));
             }
             match (temp_path.clone(), destination.clone()) {
                 (Some(temp_path), EntryDestination::Local(destination)) => {
@@ -52,11 +53,7 @@ impl ResultUnpacker<'_> {
                     });
                 }
                 (None, EntryDestination::Local(_)) => {
-                    changes.journal_only_entries.push(CommittedFile {
-                        path: path_to_bytes(local_path).to_vec(),
-                        prefix_len,
-                        content,
-                    });
+                    changes.journal_only_entries.push(CommittedFile { path: local_path.clone(), prefix_len, content });
                 }
                 // Blocked entries and cache entries never reach the project. They are stored only for successors.
                 (temp_path, destination) => {
@@ -70,7 +67,7 @@ impl ResultUnpacker<'_> {
                         EntryDestination::Blocked(reason) => OutputNoteKind::Blocked { prefix_len, content, reason },
                         _ => OutputNoteKind::Cached(content),
                     };
-                    changes.notes.push((path_to_bytes(local_path).to_vec(), note));
+                    changes.notes.push((local_path.clone(), note));
                 }
             }
         }
@@ -78,7 +75,7 @@ impl ResultUnpacker<'_> {
             entry.content == CommittedContent::Directory && self.mode_change(&entry.local_path).is_some()
         });
         self.add_changed_inputs(
-            &journaled_entries.chain(changed_input_directories).map(|entry| path_to_bytes(&entry.local_path)).collect(),
+            &journaled_entries.chain(changed_input_directories).map(|entry| &entry.local_path[..]).collect(),
             &mut changes,
         );
         changes.journal_only_entries.extend(self.omitted_outputs());
@@ -90,7 +87,7 @@ impl ResultUnpacker<'_> {
         let mut files = Vec::new();
         for (output, _) in &self.declared_outputs {
             if output.is_optional && !self.task_files.updates_in_place(output) {
-                let path = output.local_pattern();
+                let path = output.local_glob();
                 files.push(CommittedFile { path, prefix_len: output.prefix_len(), content: CommittedContent::Omitted });
             }
         }
@@ -101,20 +98,17 @@ impl ResultUnpacker<'_> {
     fn add_changed_inputs(&self, output_paths: &BTreeSet<&[u8]>, changes: &mut ChangeSet) {
         let task_has_successors = self.committer.project.jobs_with_successors.contains(&self.task.job);
         let dirs_with_changed_inputs: BTreeSet<&Path> =
-            self.changed_inputs.keys().map(|local_path| parent_dir(local_path)).collect();
+            self.changed_inputs.keys().map(|local_path| parent_dir(local_path.as_path())).collect();
         for (local_path, &(prefix_len, input_version)) in &self.changed_inputs {
             changes.input_versions.insert(local_path.clone(), input_version);
-            if !output_paths.contains(path_to_bytes(local_path)) {
-                let deletion = CommittedFile {
-                    path: path_to_bytes(local_path).to_vec(),
-                    prefix_len,
-                    content: CommittedContent::Deleted,
-                };
+            if !output_paths.contains(&local_path[..]) {
+                let deletion =
+                    CommittedFile { path: local_path.clone(), prefix_len, content: CommittedContent::Deleted };
                 // Warn only about the innermost deleted paths: about `tmp/a.txt`, but not also about `tmp`.
                 let is_leaf = !dirs_with_changed_inputs.contains(local_path.as_path());
                 changes
                     .notes
-                    .extend(is_leaf.then(|| (deletion.path.clone(), OutputNoteKind::Caveat(OutputCaveat::Deleted))));
+                    .extend(is_leaf.then(|| (local_path.clone(), OutputNoteKind::Caveat(OutputCaveat::Deleted))));
                 changes.journal_only_entries.extend(task_has_successors.then_some(deletion));
             }
         }
@@ -122,7 +116,7 @@ impl ResultUnpacker<'_> {
 
     /// Returns a caveat for each declared output whose older files the user could mistake for results. That applies if
     /// the task did not write the output, or if the output is a directory that already existed.
-    fn declared_output_caveats(&self) -> Vec<(Vec<u8>, OutputNoteKind)> {
+    fn declared_output_caveats(&self) -> Vec<(LocalPath, OutputNoteKind)> {
         let to_note = |(output, evidence): &(&DeclaredOutput, WriteEvidence)| {
             let resolved_path = resolve_path(&self.committer.project.root, output.declared_path());
             let caveat = match evidence {
@@ -133,7 +127,7 @@ impl ResultUnpacker<'_> {
                 }
                 _ => return None,
             };
-            Some((output.local_pattern(), OutputNoteKind::Caveat(caveat)))
+            Some((output.local_glob(), OutputNoteKind::Caveat(caveat)))
         };
         self.declared_outputs.iter().filter_map(to_note).collect()
     }

@@ -9,7 +9,7 @@ use titan_config::paths::resolve_path;
 use titan_fs::sync::sync_parent_dirs;
 use titan_fs::{error_with_path, parent_dir};
 use titan_manager::journal::CommittedContent;
-use titan_proto::files::{outside, time_from_unix_nanos};
+use titan_proto::files::{LocalPath, outside, time_from_unix_nanos};
 use titan_spec::paths::DeclaredOutput;
 
 use super::{EntryDestination, ResultUnpacker, UnpackedEntry, local_prefix_len};
@@ -28,8 +28,8 @@ impl ResultUnpacker<'_> {
     ///   anywhere.
     pub(super) fn prepare_destination(
         &mut self,
-        local_path: &Path,
-        declared_path: &Path,
+        local_path: &LocalPath,
+        declared_path: &LocalPath,
         content: CommittedContent,
     ) -> io::Result<EntryDestination> {
         let root = &self.committer.project.root;
@@ -97,7 +97,7 @@ impl ResultUnpacker<'_> {
             // `prepare_destination`, symlinks are followed only within the declared path.
             let is_in_project = prefix_len == 0
                 && !outside::is_mirrored(&parent_entry.path)
-                && (output.declared_path().starts_with(&local_path) || self.is_directory_without_symlinks(&local_path));
+                && (local_path.encloses(&output.declared_path()) || self.is_directory_without_symlinks(&local_path));
             if is_in_project || self.created_directories.contains(&resolved_path) {
                 // If the directory was an input, record its old mode, from which the task's change is computed.
                 self.changed_inputs.extend(
@@ -123,8 +123,9 @@ impl ResultUnpacker<'_> {
     }
 
     /// Returns `true` if `local_path` is an existing directory and none of its components is a symlink.
-    pub(super) fn is_directory_without_symlinks(&self, local_path: &Path) -> bool {
+    pub(super) fn is_directory_without_symlinks(&self, local_path: &LocalPath) -> bool {
         let mut ancestors = local_path
+            .as_path()
             .ancestors()
             .filter(|ancestor| !ancestor.is_empty())
             .map(|ancestor| resolve_path(&self.committer.project.root, ancestor));
@@ -140,7 +141,7 @@ impl ResultUnpacker<'_> {
         // Without `--sync`, a host also sends directories that the task has not modified. It sends those with the
         // default mode `0o777`, which equals `PERMISSION_BITS`.
         let may_have_been_modified =
-            self.task_files.is_synced || mode_change.is_some() || directory.sent_mode != PERMISSION_BITS;
+            self.task_files.is_synced() || mode_change.is_some() || directory.sent_mode != PERMISSION_BITS;
         let has_new_mode = mode_change.is_some_and(|mode_change| !mode_change.is_unchanged());
         let has_attributes_to_journal =
             has_new_mode || (may_have_been_modified && self.committer.project.has_jobs_with_successors());
@@ -175,7 +176,7 @@ impl ResultUnpacker<'_> {
             match apply_attributes() {
                 // The directory may belong to another user.
                 Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {}
-                result => result.map_err(|error| error_with_path(&entry.local_path, &error))?,
+                result => result.map_err(|error| error_with_path(entry.local_path.as_path(), &error))?,
             }
         }
         sync_parent_dirs(&self.created_directories)

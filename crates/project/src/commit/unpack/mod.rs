@@ -20,7 +20,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File, OpenOptions, Permissions};
 use std::io::{self, BufWriter, Read, Write};
 use std::os::unix::fs::{OpenOptionsExt, PermissionsExt, symlink};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use titan_blobs::database::{database_of_log, is_database};
 use titan_config::paths::resolve_path;
@@ -28,11 +28,12 @@ use titan_fs::{UMASK, error_with_path};
 use titan_manager::journal::{CommittedContent, FileAttributes, OutputNoteKind};
 use titan_proto::capture::CaptureChannel;
 use titan_proto::files::{
-    BlobId, ContentSource, FileEntry, FileEntryDecoder, FileEntryKind, UNCHANGED_DIR_FLAG, time_from_unix_nanos,
+    BlobId, ContentSource, FileEntry, FileEntryDecoder, FileEntryKind, LocalPath, UNCHANGED_DIR_FLAG,
+    time_from_unix_nanos,
 };
 use titan_proto::hash::BlobHasher;
 use titan_proto::id::TaskId;
-use titan_spec::paths::{DeclaredOutput, path_from_bytes, path_to_bytes};
+use titan_spec::paths::{DeclaredOutput, path_from_bytes};
 use titan_store::hash::symlink_content;
 use titan_store::spool::for_each_record;
 
@@ -57,18 +58,18 @@ pub(super) struct ResultUnpacker<'a> {
     current_file: Option<(BufWriter<File>, BlobHasher)>,
     /// The inputs that the task changed or deleted, by local path, each with its [`local_prefix_len`] and the version
     /// that the task received.
-    changed_inputs: BTreeMap<PathBuf, (u32, TaskInputVersion)>,
+    changed_inputs: BTreeMap<LocalPath, (u32, TaskInputVersion)>,
     created_directories: BTreeSet<PathBuf>,
     /// The original modification time of each existing directory that the task did not change, by local path. The times
     /// are restored at the end, because moving files into a directory updates its time.
-    unchanged_dir_mtimes: BTreeMap<PathBuf, i64>,
+    unchanged_dir_mtimes: BTreeMap<LocalPath, i64>,
     /// The parent directories of the next entry from which the task removed permissions, such as `out` after
     /// `chmod 700 out` with `-o out/a.txt`. The host sends them although they are not declared outputs.
     restricted_parents: Vec<FileEntry>,
     /// For each restricted parent that was an input, the version that the task received, by task path.
     restricted_parent_input_versions: BTreeMap<Vec<u8>, TaskInputVersion>,
     /// The caveats found so far, each with its local path.
-    notes: Vec<(Vec<u8>, OutputNoteKind)>,
+    notes: Vec<(LocalPath, OutputNoteKind)>,
 }
 
 /// What the result contains for a declared output, from the weakest to the strongest evidence that the task wrote it.
@@ -85,7 +86,7 @@ struct UnpackedEntry {
     /// `None` for a directory or a deletion.
     temp_path: Option<PathBuf>,
     /// The local path, as it appears in messages and in the journal.
-    local_path: PathBuf,
+    local_path: LocalPath,
     destination: EntryDestination,
     /// See [`local_prefix_len`].
     prefix_len: u32,
@@ -134,7 +135,8 @@ impl<'a> ResultUnpacker<'a> {
             match (channel, &mut self.current_file, self.unpacked_entries.last()) {
                 (CaptureChannel::Content, Some((file, hasher)), Some(last_entry)) => {
                     hasher.update(payload);
-                    file.write_all(payload).map_err(|error| error_with_path(&last_entry.local_path, &error))?;
+                    file.write_all(payload)
+                        .map_err(|error| error_with_path(last_entry.local_path.as_path(), &error))?;
                 }
                 (CaptureChannel::Entry, ..) => {
                     for sent_entry in &decoder.push(payload).map_err(io::Error::other)? {
@@ -216,7 +218,7 @@ impl<'a> ResultUnpacker<'a> {
         }
         // An old copy of an optional output may have come with a directory among the task's inputs.
         let is_old_copy = content.is_unchanged()
-            && !self.task_files.is_synced
+            && !self.task_files.is_synced()
             && !self.task_files.names_input(&local_path)
             && !self.task_files.updates_in_place(output);
         let is_required = |output: &DeclaredOutput| !output.is_optional && output.pattern.covers(task_path);
@@ -226,7 +228,7 @@ impl<'a> ResultUnpacker<'a> {
         let evidence = match content {
             _ if content.is_directory() => WriteEvidence::Directory,
             // A `--sync` task sends only the files that it wrote, so even an unchanged file counts as written.
-            _ if content.is_unchanged() && !self.task_files.is_synced => WriteEvidence::UnchangedFile,
+            _ if content.is_unchanged() && !self.task_files.is_synced() => WriteEvidence::UnchangedFile,
             _ => WriteEvidence::WrittenFile,
         };
         for (_, strongest_evidence) in
@@ -258,13 +260,13 @@ impl<'a> ResultUnpacker<'a> {
         }
         let destination = self
             .prepare_destination(&local_path, &output.declared_path(), content)
-            .map_err(|error| error_with_path(&local_path, &error))?;
+            .map_err(|error| error_with_path(local_path.as_path(), &error))?;
         if let (CommittedContent::UnchangedDirectory, EntryDestination::Local(resolved_path)) = (content, &destination)
             && !self.created_directories.contains(resolved_path)
         {
             self.unchanged_dir_mtimes.insert(
                 local_path.clone(),
-                mtime_ns(&resolved_path.metadata().map_err(|error| error_with_path(&local_path, &error))?),
+                mtime_ns(&resolved_path.metadata().map_err(|error| error_with_path(local_path.as_path(), &error))?),
             );
         }
         self.add_restricted_parents(output)?;
@@ -279,12 +281,12 @@ impl<'a> ResultUnpacker<'a> {
         for index in 0..self.unpacked_entries.len() {
             // Hosts send entries in the order of their paths, so a database shortly precedes its log.
             let (earlier_entries, [log, ..]) = self.unpacked_entries.split_at_mut(index) else { break };
-            let Some(database_path) = database_of_log(path_to_bytes(&log.local_path)) else { continue };
+            let Some(database_path) = database_of_log(&log.local_path) else { continue };
             let database = earlier_entries
                 .iter_mut()
                 .rev()
-                .take_while(|entry| path_to_bytes(&entry.local_path).starts_with(database_path))
-                .find(|entry| path_to_bytes(&entry.local_path) == database_path);
+                .take_while(|entry| entry.local_path.starts_with(database_path))
+                .find(|entry| *entry.local_path == *database_path);
             let Some(database) = database.filter(|entry| entry.temp_path.as_deref().is_some_and(is_database)) else {
                 continue;
             };
@@ -299,7 +301,8 @@ impl<'a> ResultUnpacker<'a> {
             if matches!(log.destination, EntryDestination::Local(_))
                 && database.destination != EntryDestination::Local(own_path)
             {
-                let reason = format!("it belongs with {}, which is not a regular file", database.local_path.display());
+                let reason =
+                    format!("it belongs with {}, which is not a regular file", database.local_path.as_path().display());
                 log.destination = EntryDestination::Blocked(reason);
             }
         }
@@ -309,7 +312,7 @@ impl<'a> ResultUnpacker<'a> {
     fn add_unpacked_entry(
         &mut self,
         sent_entry: &FileEntry,
-        local_path: PathBuf,
+        local_path: LocalPath,
         destination: EntryDestination,
         content: CommittedContent,
         declaration: OutputDeclaration,
@@ -319,7 +322,7 @@ impl<'a> ResultUnpacker<'a> {
             CommittedContent::Deleted => None,
             _ => self
                 .create_temp_file(sent_entry, &destination, attributes.mode)
-                .map_err(|error| error_with_path(&local_path, &error))?,
+                .map_err(|error| error_with_path(local_path.as_path(), &error))?,
         };
         let prefix_len = local_prefix_len(&local_path, sent_entry);
         let sent_mode = sent_entry.mode & PERMISSION_BITS;
@@ -341,7 +344,7 @@ impl<'a> ResultUnpacker<'a> {
     }
 
     /// Returns the hash of the symlink that the task received as input at `local_path`, if any.
-    fn input_symlink_hash(&self, local_path: &Path) -> Option<BlobId> {
+    fn input_symlink_hash(&self, local_path: &LocalPath) -> Option<BlobId> {
         if let CommittedContent::Symlink(blob) = self.changed_inputs.get(local_path)?.1.content? {
             Some(blob)
         } else {
@@ -409,7 +412,7 @@ impl<'a> ResultUnpacker<'a> {
         }
         file.flush()
             .and_then(|()| file.get_ref().set_modified(time_from_unix_nanos(last_entry.attributes.mtime_ns)))
-            .map_err(|error| error_with_path(&last_entry.local_path, &error))
+            .map_err(|error| error_with_path(last_entry.local_path.as_path(), &error))
     }
 
     /// Removes the temporary files, and any newly created directories that are empty.
@@ -427,9 +430,9 @@ impl<'a> ResultUnpacker<'a> {
 ///
 /// For example, for the local path `/data/x/y` and the task path `x/y`, this is 6, the length of `/data/`. It is 0
 /// for a mirrored path.
-fn local_prefix_len(local_path: &Path, sent_entry: &FileEntry) -> u32 {
+fn local_prefix_len(local_path: &LocalPath, sent_entry: &FileEntry) -> u32 {
     let task_path = sent_entry.removed_path().unwrap_or(&sent_entry.path);
-    path_to_bytes(local_path).strip_suffix(task_path).map_or(0, <[u8]>::len) as u32
+    local_path.strip_suffix(task_path).map_or(0, <[u8]>::len) as u32
 }
 
 /// Returns the input version that a removal entry describes.

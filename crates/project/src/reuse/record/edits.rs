@@ -9,14 +9,13 @@ use titan_config::Diagnostic;
 use titan_config::templates::shell::quote_for_message;
 use titan_config::text::format_path_list;
 use titan_manager::journal::CommittedContent;
-use titan_proto::files::{BlobId, OutputPattern};
+use titan_proto::files::{BlobId, LocalPath};
 use titan_spec::batch::{Batch, EditedOutput, Job, ReusePolicy};
-use titan_spec::paths::{DeclaredOutput, path_from_bytes, path_to_bytes};
+use titan_spec::paths::path_from_bytes;
 
 use super::{Record, WrittenFile};
 use crate::files::contents::content_at;
 use crate::files::listing::{FileStamp, mtime_ns};
-use crate::files::output_catalog::project_path;
 
 #[derive(Debug, thiserror::Error)]
 #[error("tasks would replace outputs that were edited after Titan wrote them: {}", format_path_list(paths))]
@@ -41,7 +40,7 @@ impl Diagnostic for EditedOutputsError {
 pub struct ProjectOutputs<'a> {
     records: Vec<&'a Record>,
     /// The entries of each path, in the order of `records`.
-    written: BTreeMap<&'a [u8], Vec<&'a WrittenFile>>,
+    written: BTreeMap<&'a LocalPath, Vec<&'a WrittenFile>>,
 }
 
 impl Record {
@@ -54,7 +53,7 @@ impl Record {
 impl<'a> ProjectOutputs<'a> {
     pub fn new(own_record: &'a Record, other_records: &'a [Record]) -> Self {
         let records: Vec<&Record> = std::iter::once(own_record).chain(other_records).collect();
-        let mut written: BTreeMap<&[u8], Vec<&WrittenFile>> = BTreeMap::new();
+        let mut written: BTreeMap<&LocalPath, Vec<&WrittenFile>> = BTreeMap::new();
         for (path, file) in records.iter().flat_map(|record| &record.written) {
             written.entry(path).or_default().push(file);
         }
@@ -64,8 +63,8 @@ impl<'a> ProjectOutputs<'a> {
     /// Returns the files that tasks have created, and that now have contents which no task wrote.
     pub fn edited_outputs(&self, root: &Path) -> Vec<EditedOutput> {
         let created_files = self.written.iter().filter(|(_, entries)| entries.iter().any(|file| file.was_created));
-        let find_edit = |(path, entries): (&&[u8], &Vec<&WrittenFile>)| {
-            Some(EditedOutput { blob: edited_blob(entries, &root.join(path_from_bytes(path)))?, path: path.to_vec() })
+        let find_edit = |(path, entries): (&&LocalPath, &Vec<&WrittenFile>)| {
+            Some(EditedOutput { blob: edited_blob(entries, &root.join(path))?, path: LocalPath::clone(path) })
         };
         created_files.filter_map(find_edit).collect()
     }
@@ -77,7 +76,7 @@ impl<'a> ProjectOutputs<'a> {
     pub fn check_edits(&self, batch: &Batch, edits: &[EditedOutput]) -> Result<(), EditedOutputsError> {
         let user_edits = edits.iter().filter(|edit| !self.may_be_edit_of_task(&batch.root, &edit.path));
         let edited_paths: BTreeMap<&[u8], &str> =
-            user_edits.map(|edit| (&edit.path[..], self.written[&edit.path[..]][0].job.as_str())).collect();
+            user_edits.map(|edit| (&edit.path[..], self.written[&edit.path][0].job.as_str())).collect();
         if edited_paths.is_empty() {
             return Ok(());
         }
@@ -96,8 +95,8 @@ impl<'a> ProjectOutputs<'a> {
     }
 
     /// Returns true if the file changed during a run with a task that declares no outputs, and so may have edited it.
-    fn may_be_edit_of_task(&self, root: &Path, path: &[u8]) -> bool {
-        let Ok(metadata) = root.join(path_from_bytes(path)).symlink_metadata() else { return false };
+    fn may_be_edit_of_task(&self, root: &Path, path: &LocalPath) -> bool {
+        let Ok(metadata) = root.join(path).symlink_metadata() else { return false };
         let jobs = self.records.iter().flat_map(|record| record.jobs.values());
         let mut tasks = jobs.flat_map(|job| &job.tasks).filter(|task| task.may_have_edited_files());
         tasks.any(|task| (task.run.started_at_ms..=task.recorded_at_ms).contains(&changed_at_ms(&metadata)))
@@ -135,27 +134,23 @@ fn replaced_paths(job: &Job, edited_paths: &BTreeMap<&[u8], &str>, root: &Path) 
         paths.extend(edited_paths.iter().filter(|(_, writer)| **writer == job.name).map(|(path, _)| *path));
     }
     for output in job.previewed_outputs() {
-        let declared_path = output.declared_path();
-        let prefix = path_to_bytes(&declared_path);
+        let pattern = output.local_pattern();
+        let prefix = pattern.literal_prefix();
         let candidates = edited_paths
             .range::<[u8], _>((Bound::Included(prefix), Bound::Unbounded))
             .map(|(path, _)| *path)
             .take_while(|path| path.starts_with(prefix));
-        paths.extend(candidates.filter(|path| covers(&output, path)));
+        paths.extend(candidates.filter(|path| pattern.covers_output(path)));
     }
     paths.sort_unstable();
     paths.dedup();
     if !paths.is_empty() {
         for input in job.previewed_inputs() {
-            let input_path = project_path(root, path_from_bytes(&input.local_path));
+            let input_path = LocalPath::in_project(root, path_from_bytes(input.pattern.text()));
             if let Ok(index) = paths.binary_search(&&input_path[..]) {
                 paths.remove(index);
             }
         }
     }
     paths.into_iter().map(<[u8]>::to_vec).collect()
-}
-
-fn covers(output: &DeclaredOutput, local_path: &[u8]) -> bool {
-    OutputPattern { text: output.local_pattern(), is_glob: true }.covers(local_path)
 }

@@ -97,7 +97,7 @@ impl<'a> BatchResults<'a> {
                     ) => caveats.push((note.path.clone(), caveat)),
                     OutputNoteKind::Caveat(_) | OutputNoteKind::Attributes(_) | OutputNoteKind::Absent => {}
                     OutputNoteKind::Renamed { .. } | OutputNoteKind::Blocked { .. } | OutputNoteKind::Cached(_) => {
-                        return Err(NotReusable::OutputNotInPlace(note.path.clone()));
+                        return Err(NotReusable::OutputNotInPlace(note.path.to_vec()));
                     }
                 }
             }
@@ -194,7 +194,7 @@ impl Record {
             if !run.shared_inputs.is_empty() {
                 run.outputs.entry(path.clone()).or_default().push(short_hash(blob));
             }
-            let part = SignaturePart::File(path.clone());
+            let part = SignaturePart::File(path.to_vec());
             let was_input = own_inputs.binary_search_by(|(other, _)| other.cmp(&part)).is_ok()
                 || run.shared_inputs.values().any(|inputs| inputs.get(path).is_some());
             let file = self.written.entry(path.clone()).or_default();

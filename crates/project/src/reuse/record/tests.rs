@@ -35,7 +35,7 @@ fn completion(paths: &[&str], note: Option<OutputNoteKind>) -> Vec<JournalEntry>
     let (task, attempt, host) = (TASK, AttemptId { epoch: Epoch(1), number: 1 }, HostId(0));
     let summary = ResultSummary { size_bytes: 0, crc: 0, run_time_us: 1 };
     let file = |path: &&str| CommittedFile {
-        path: path.as_bytes().to_vec(),
+        path: (*path).into(),
         prefix_len: 0,
         content: CommittedContent::File(BlobId::of(path)),
     };
@@ -171,4 +171,21 @@ fn any_damage_to_a_record_gives_a_warning_and_an_empty_record() {
             assert!(records.warnings.pop().unwrap().contains("starting a new record"));
         }
     }
+}
+
+#[test]
+fn spellings_of_one_file_in_an_old_record_are_merged() {
+    let file = |content: &str, recorded_at_ms, was_created| WrittenFile {
+        job: content.to_owned(),
+        was_created,
+        versions: vec![WrittenVersion { blob: BlobId::of(content), attributes: None, recorded_at_ms }],
+        ..WrittenFile::default()
+    };
+    let written = BTreeMap::from([(b"./r/x".to_vec(), file("new", 2, false)), (b"r/x".to_vec(), file("old", 1, true))]);
+    let empty = Record::default();
+    let stored = (&empty.runs, &empty.jobs, written, &empty.written_dirs, &empty.exports);
+    let record: Record = titan_proto::codec::decode_large(&titan_proto::codec::encode_large(&stored).unwrap()).unwrap();
+    let file = &record.written[&LocalPath::new("r/x")];
+    assert_eq!((record.written.len(), file.job.as_str(), file.was_created), (1, "new", true));
+    assert!(file.has_version(BlobId::of("new")) && file.has_version(BlobId::of("old")));
 }

@@ -10,13 +10,13 @@ use titan_config::templates::shell::words::named_paths;
 use titan_config::text::{pluralize, printable};
 use titan_manager::JobDependency;
 use titan_manager::journal::{CommittedContent, JournaledRows};
-use titan_proto::files::OutputPattern;
+use titan_proto::files::{LocalPath, LocalPattern};
 use titan_proto::id::{JobId, TaskId};
 
 use super::{LastRuns, SelectError, find_job, with_dependencies};
 use crate::batch::job::expand_command;
 use crate::batch::{EarlierOutputs, Workdir};
-use crate::batch::{InputSpec, Job, JobValues, PathTemplate, TaskArray};
+use crate::batch::{InputSpec, Job, JobValues, PathTemplate, Read, TaskArray};
 use crate::batch_file::last_run::LastRun;
 use crate::batch_file::validate::reorder;
 use crate::batch_file::{BatchFile, JobEntry};
@@ -97,7 +97,7 @@ impl Selector<'_> {
                 if file.content != CommittedContent::Omitted {
                     outputs.written_paths.insert(file.path);
                 } else if !entry.job.accumulates {
-                    outputs.omitted_patterns.insert(file.path);
+                    outputs.omitted_patterns.insert(file.path.to_vec());
                 }
             }
         }
@@ -303,35 +303,27 @@ impl Selector<'_> {
     }
 }
 
-/// Returns `true` if a selected task has one of `paths` as an input, or declares no files and names one.
-fn reads_any(entry: &JobEntry, paths: &BTreeSet<Vec<u8>>) -> bool {
-    let covers_any = |input: DeclaredInput| {
-        let pattern = OutputPattern { text: input.local_path, is_glob: input.is_glob };
+/// Returns `true` if a selected task reads one of `paths`.
+fn reads_any(entry: &JobEntry, paths: &BTreeSet<LocalPath>) -> bool {
+    let job = &entry.job;
+    let selects_any = |pattern: LocalPattern| {
         let prefix = pattern.literal_prefix();
-        let mut candidates = paths.range(prefix.to_vec()..).take_while(|path| path.starts_with(prefix));
-        pattern.text == b"." || candidates.any(|path| pattern.covers(path))
+        let mut candidates = paths.range(LocalPath::lower_bound(prefix)..).take_while(|path| path.starts_with(prefix));
+        candidates.any(|path| pattern.find_match(path).is_some())
     };
-    let task_reads_any = |index| {
+    (0..entry.array().count() as u32).any(|index| {
         let (values, number) = entry.task_values_and_number(index);
-        let job = &entry.job;
-        let inputs = job
-            .inputs
-            .iter()
-            .flat_map(|input| input.expand(&values, number, &job.derived.project_dir).unwrap_or_default());
-        let names_any = || {
-            let mut args = expand_command(&entry.job.run, entry.job.interpreter.as_ref(), &values, number);
+        let mut reads = job.task_reads(&values, number, &[], /* runs_in_scratch */ true).unwrap_or_default();
+        if !job.has_files() {
+            let mut args = expand_command(&job.run, job.interpreter.as_ref(), &values, number);
             if job.is_persistent {
                 args.extend(values.iter().map(|value| value[..].into()));
             }
             let words = named_paths(&Vec::from_iter(args.into_iter().map(|arg| arg.text)));
+            // This leaves out a dot, which is usually the shell's command.
             let inputs = words.iter().filter_map(|word| DeclaredInput::new(word, /* is_glob */ true).ok());
-            // A dot is usually the shell's command.
-            inputs.filter(|input| input.local_path != b".").any(covers_any)
-        };
-        inputs.chain(job.stdin_input(&values, number).unwrap_or_default()).any(covers_any)
-            || (!entry.job.has_files() && names_any())
-    };
-    entry.job.sync.is_some()
-        || entry.job.shared_inputs.iter().cloned().any(covers_any)
-        || (0..entry.array().count() as u32).any(task_reads_any)
+            reads.extend(inputs.map(|input| Read::Named(input.pattern)));
+        }
+        reads.iter().any(|read| *read == Read::Project || read.pattern().is_some_and(selects_any))
+    })
 }

@@ -3,41 +3,31 @@
 //! A task reads such a file in place, at an unknown time. Its version is therefore known only if it is the same before
 //! the task starts and after it has completed.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::fs::Metadata;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 
 use titan_manager::journal::{NamedFilesCheck, PartList, SignaturePart};
 use titan_platform::sync::lock;
-use titan_proto::files::{BlobId, has_glob};
+use titan_proto::files::{BlobId, LocalPath};
 use titan_proto::id::TaskId;
+use titan_spec::batch::Read;
 use titan_spec::glob::{self, LocalFiles};
-use titan_spec::paths::path_from_bytes;
 
-use super::SharedVersionIndex;
-use super::contents::InputHasher;
-use super::digest::short_hash;
-use super::listing::{FileStamp, mtime_ns};
-use super::part_list::part_list;
+use super::inherited::temporary_files;
+use crate::files::SharedVersionIndex;
+use crate::files::contents::InputHasher;
+use crate::files::digest::short_hash;
+use crate::files::listing::{FileStamp, mtime_ns};
+use crate::files::part_list::part_list;
 
 /// A larger file is compared by its size and modification time, because every run would have to read it.
 const MAX_HASHED_BYTES: u64 = 16 << 20;
 
-/// Glob patterns for the words of a task's script. A relative one starts from the project directory.
-#[derive(Debug, Default)]
-pub struct NamedPaths {
-    /// The paths that refer to the files of the local machine.
-    pub local: BTreeSet<Vec<u8>>,
-    /// The paths that refer to the task's copy of the project.
-    pub in_copy: BTreeSet<Vec<u8>>,
-    /// Whether the task runs in the project directory, where it can also read files that it does not name.
-    pub runs_in_project: bool,
-}
-
 /// The named files of a task at one time, by path.
 #[derive(Debug, Default)]
-pub struct NamedFiles(pub(crate) BTreeMap<Vec<u8>, NamedFile>);
+pub struct NamedFiles(pub(crate) BTreeMap<LocalPath, NamedFile>);
 
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct NamedFile {
@@ -59,7 +49,7 @@ pub struct NamedFileWatch {
 
 impl NamedFiles {
     pub(crate) fn to_parts(&self) -> PartList {
-        part_list(self.0.iter().map(|(path, file)| (SignaturePart::File(path.clone()), short_hash(file.content))))
+        part_list(self.0.iter().map(|(path, file)| (SignaturePart::File(path.to_vec()), short_hash(file.content))))
     }
 }
 
@@ -68,28 +58,31 @@ impl NamedFileWatch {
         Self { root: root.to_owned(), batch_started_ms, hasher, files_at_start: Mutex::default() }
     }
 
-    /// Finds and hashes the regular files that `patterns` match, using blocking I/O.
-    pub fn observe(&self, task: TaskId, patterns: &BTreeSet<Vec<u8>>, versions: &SharedVersionIndex) -> NamedFiles {
+    /// Finds and hashes the regular files that a task names among its `reads`, using blocking I/O.
+    pub(super) fn observe(&self, task: TaskId, reads: &[Read], versions: &SharedVersionIndex) -> NamedFiles {
         let hasher = self.hasher.for_task();
         let mut files = BTreeMap::new();
-        for pattern in patterns {
+        let patterns =
+            reads.iter().filter_map(|read| if let Read::Named(pattern) = read { Some(pattern) } else { None });
+        for pattern in patterns.clone() {
             // A word that cannot be expanded is no path that the task could read.
-            for path in glob::expand(&LocalFiles(&self.root), pattern).unwrap_or_default() {
-                if let Some(file) = describe_file(&self.root.join(path_from_bytes(&path)), &hasher) {
-                    files.entry(path).or_insert(file).is_literal |= !has_glob(pattern);
+            for path in glob::expand(&LocalFiles(&self.root), &pattern.to_glob()).unwrap_or_default() {
+                let path = LocalPath::new(path);
+                if let Some(file) = describe_file(&self.root.join(&path), &hasher) {
+                    files.entry(path).or_insert(file).is_literal |= !pattern.is_glob();
                 }
             }
         }
         // A later batch may have only the hash of a temporary output.
         let versions = versions.lock();
-        for (path, version) in patterns.iter().flat_map(|pattern| versions.temporary_files(task, pattern)) {
+        for (path, version) in patterns.flat_map(|pattern| temporary_files(&versions, task, pattern)) {
             let content = version.content.blob().unwrap_or_default();
-            files.insert(path.to_vec(), NamedFile { content, changed_at_ms: 0, is_literal: true });
+            files.insert(path.clone(), NamedFile { content, changed_at_ms: 0, is_literal: true });
         }
         NamedFiles(files)
     }
 
-    pub fn on_task_started(&self, task: TaskId, files: Arc<NamedFiles>) {
+    pub(crate) fn on_task_started(&self, task: TaskId, files: Arc<NamedFiles>) {
         lock(&self.files_at_start).insert(task, files);
     }
 
@@ -101,25 +94,25 @@ impl NamedFileWatch {
     pub fn on_task_completed(
         &self,
         task: TaskId,
-        patterns: &BTreeSet<Vec<u8>>,
+        reads: &[Read],
         versions: &SharedVersionIndex,
     ) -> Option<NamedFilesCheck> {
         let before = lock(&self.files_at_start).remove(&task);
-        let after = self.observe(task, patterns, versions);
+        let after = self.observe(task, reads, versions);
         let changed_path = match &before {
             Some(before) => {
-                let has_changed = |(path, file): &(&Vec<u8>, &NamedFile)| {
+                let has_changed = |(path, file): &(&LocalPath, &NamedFile)| {
                     after.0.get(*path).is_none_or(|current| current.content != file.content)
                 };
                 let is_new_match =
-                    |(path, file): &(&Vec<u8>, &NamedFile)| !file.is_literal && !before.0.contains_key(*path);
+                    |(path, file): &(&LocalPath, &NamedFile)| !file.is_literal && !before.0.contains_key(*path);
                 before.0.iter().find(has_changed).or_else(|| after.0.iter().find(is_new_match))
             }
             // Another process has started the task.
             None => after.0.iter().find(|(_, file)| file.changed_at_ms > self.batch_started_ms),
         };
         match changed_path {
-            Some((path, _)) => Some(NamedFilesCheck::Changed(path.clone())),
+            Some((path, _)) => Some(NamedFilesCheck::Changed(path.to_vec())),
             None => (!after.0.is_empty()).then(|| NamedFilesCheck::Unchanged(after.to_parts())),
         }
     }
