@@ -69,8 +69,9 @@ fn titan_sigkilled_then_resumed_twice_concurrently() -> FaultCase {
     FaultCase::new(resume_twice_concurrently)
 }
 
+/// Titan stops the agents of another version, and collects the results that they have stored.
 fn titan_sigkilled_then_resumed_by_other_version() -> FaultCase {
-    FaultCase::new(resume_with_other_version)
+    FaultCase { recovery: ExpectedRecovery::NewAttemptOrStoredResult, ..FaultCase::new(resume_with_other_version) }
 }
 
 /// Titan assumes that another version has different built-in kernels, so it retries the running tiles.
