@@ -6,6 +6,7 @@ use std::path::Path;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use rustix::fs::inotify::{self, CreateFlags, ReadFlags, WatchFlags};
+use rustix::fs::statfs;
 use rustix::io::Errno;
 
 use crate::DirectoryActivity;
@@ -13,6 +14,9 @@ use crate::DirectoryActivity;
 /// A user has 128 inotify instances by default, and other programs need some too.
 const MAX_WATCHERS: usize = 32;
 const READ_BUFFER_BYTES: usize = 4 << 10;
+/// The magic numbers of ext4, XFS, Btrfs, tmpfs, ZFS and F2FS. Other file systems, such as NFS or an overlay, can change
+/// without an event.
+const LOCAL_FILE_SYSTEMS: [u32; 6] = [0xEF53, 0x5846_5342, 0x9123_683E, 0x0102_1994, 0x2FC1_2FC1, 0xF2F5_2010];
 
 static WATCHER_COUNT: AtomicUsize = AtomicUsize::new(0);
 
@@ -29,6 +33,9 @@ impl DirectoryWatcher {
 
     /// Returns false if the directory cannot be watched.
     pub fn add(&self, dir: &Path) -> bool {
+        if !statfs(dir).is_ok_and(|file_system| LOCAL_FILE_SYSTEMS.contains(&(file_system.f_type as u32))) {
+            return false;
+        }
         let events = WatchFlags::ALL_EVENTS - WatchFlags::ACCESS - WatchFlags::CLOSE_NOWRITE;
         inotify::add_watch(&self.0, dir, events | WatchFlags::ONLYDIR | WatchFlags::DONT_FOLLOW).is_ok()
     }
@@ -54,5 +61,17 @@ impl DirectoryWatcher {
 impl Drop for DirectoryWatcher {
     fn drop(&mut self) {
         WATCHER_COUNT.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn file_system_that_changes_without_events_is_not_watched() {
+        let watcher = DirectoryWatcher::new().unwrap();
+        assert!(!watcher.add(Path::new("/proc")));
+        assert!(watcher.add(Path::new("/dev/shm")));
     }
 }
