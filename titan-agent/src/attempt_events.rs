@@ -52,6 +52,11 @@ pub(crate) struct AttemptReporter {
 }
 
 impl AttemptReporter {
+    /// Makes the batch fail, because a part of what completed tasks produced is lost.
+    pub(crate) fn report_lost_results(&self, text: String) {
+        self.report(AttemptEvent::Notice(ToManager::ResultsLost { text }), false);
+    }
+
     /// Reports an event. Even if `can_delay` is set, the event is only delayed while other attempts are waiting for
     /// slots.
     pub(crate) fn report(&self, event: AttemptEvent, can_delay: bool) {

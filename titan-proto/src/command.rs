@@ -188,6 +188,10 @@ pub struct CommandTask {
     /// Set if a *persistent worker* runs the attempt, which is a process that handles many tasks. The task's command
     /// starts the worker, and this is the line to write to its stdin, without the newline.
     pub worker_line: Option<CommandArg>,
+    /// The indexes of the [`Self::outputs`] that are also declared as inputs, and may therefore stay unchanged.
+    pub updated_outputs: Vec<u32>,
+    /// The shared symlinks that point outside the task directory, and whose targets the host need not have.
+    pub dangling_links: Vec<Vec<u8>>,
 }
 
 /// Exit status and resource usage of a terminated process.

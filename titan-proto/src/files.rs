@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 use crate::id::{AttemptId, JobId};
 use crate::{codec, length_prefix};
 pub use path::{LocalPath, TaskPath};
-pub use pattern::{LocalPattern, OutputPattern, escape_glob, glob_matches, has_glob, unescape_glob};
+pub use pattern::{LocalPattern, OutputPattern, PatternSet, escape_glob, glob_matches, has_glob, unescape_glob};
 
 /// Maximum number of bytes that an agent can fetch from a blob (see [`BlobId`]) in one request.
 pub const MAX_BLOB_CHUNK_BYTES: u64 = 1 << 20;

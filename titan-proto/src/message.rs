@@ -287,6 +287,8 @@ pub enum ToManager {
     Transfers(TransferReport),
     /// Reply to [`ToAgent::StopWorkers`]. It follows any warnings about those workers.
     WorkersStopped,
+    /// A part of what completed tasks produced is lost, which fails the batch.
+    ResultsLost { text: String },
 }
 
 /// The progress of an agent's transfers.

@@ -161,16 +161,9 @@ fn warnings_report_problems_with_task_files(dir: &Path) {
         assert!(tasks.by_ref().all(|task| task.unwrap().is_completed));
         tasks.warnings().unwrap().join("\n")
     };
-    std::fs::create_dir("parts").unwrap();
-    std::fs::write("parts/old", "").unwrap();
     assert_eq!(run_for_warnings(shell("echo >{}", dir).output("{}"), &["a", "b"]), "");
     assert!(run_for_warnings(shell("echo {} '[0-9]{4}'", dir), &["a"]).contains("write {4,4}"));
     for (command, expected) in [
-        (
-            shell(": {}", dir).input("a").output("a"),
-            "tasks did not write these outputs, which are as they were before: a",
-        ),
-        (shell("echo >parts/{}", dir).output("parts/*"), "files that this batch did not write: parts/old"),
         (shell("touch {} undeclared", dir).output("{}"), "undeclared\n  download with: titan fetch --batch-dir "),
         (shell("touch {} ../outside", dir).output("{}"), "localhost: files in ../ are neither downloaded"),
     ] {
@@ -178,7 +171,10 @@ fn warnings_report_problems_with_task_files(dir: &Path) {
         assert!(warnings.contains(expected), "{warnings}");
     }
     // `exclude` turns on syncing, which downloads every file that a task writes. Both tasks write `log`.
-    let conflict_warning = run_for_warnings(shell("echo {} >log", dir).exclude("batches"), &["one", "two"]);
+    let mut tasks = shell("echo {} >log", dir).exclude("batches").map(&Cluster::local(), ["one", "two"]).unwrap();
+    let errors: Vec<_> = tasks.by_ref().filter_map(Result::err).collect();
+    assert!(errors.len() == 1 && errors[0].problem.starts_with("several tasks wrote log"), "{errors:?}");
+    let conflict_warning = tasks.warnings().unwrap().join("\n");
     assert!(
         conflict_warning.starts_with("log was written by task ") && conflict_warning.contains(" is saved as log."),
         "{conflict_warning}"

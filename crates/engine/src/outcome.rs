@@ -19,6 +19,8 @@ pub enum BatchOutcome {
     Completed,
     /// Some tasks failed or were cancelled.
     TasksFailed,
+    /// The tasks completed, but the results are not those of a local run.
+    WrongResults,
     /// The batch was cancelled permanently before all of its tasks had completed.
     Cancelled,
     /// All existing tasks completed, but the remaining input values could not be read.
@@ -57,6 +59,7 @@ impl BatchOutcome {
                     // The cancelled count can be zero even though work remained, because unread input values never
                     // became tasks.
                     Self::Completed if report.is_cancelled() && report.has_open_jobs => Self::Cancelled,
+                    Self::Completed if report.has_wrong_results => Self::WrongResults,
                     // The batch was cancelled while it was halting, or after its last task had failed.
                     Self::TasksFailed if report.is_cancelled() => Self::Cancelled,
                     outcome => outcome,
@@ -81,7 +84,7 @@ impl BatchOutcome {
         match self {
             Self::Completed => exit_code::SUCCESS,
             // A detach exits with a failure code, so that a script does not continue with partial results.
-            Self::TasksFailed | Self::Cancelled | Self::Detached => exit_code::TASKS_FAILED,
+            Self::TasksFailed | Self::WrongResults | Self::Cancelled | Self::Detached => exit_code::TASKS_FAILED,
             Self::InvalidValues => exit_code::USAGE,
             Self::NoWorkers => exit_code::NO_WORKERS,
             Self::ResultsNotWritten | Self::WriteFailed => exit_code::CANNOT_WRITE,
@@ -156,6 +159,7 @@ mod tests {
         let cases = [
             (finished_run(FinishReason::Done, 0, 0), (0, Completed, FINAL)),
             (finished_run(FinishReason::Done, 1, 0), (1, Failed, FINAL)),
+            (RunReport { has_wrong_results: true, ..finished_run(FinishReason::Done, 0, 0) }, (1, Failed, FINAL)),
             (finished_run(FinishReason::Halted(true), 1, 5), (0, Completed, FINAL)),
             (finished_run(FinishReason::Halted(false), 1, 5), (1, Failed, FINAL)),
             (finished_run(FinishReason::NoWorkers, 0, 0), (3, Failed, RESUMABLE)),

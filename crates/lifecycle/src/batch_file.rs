@@ -1,6 +1,5 @@
 //! Builds a batch from a batch file.
 
-use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::{OsStr, OsString};
 use std::fs;
@@ -10,10 +9,14 @@ use std::path::Path;
 use titan_config::Error;
 use titan_config::toml_file::ErrorCollector;
 use titan_engine::tasks::kernel_array::{KernelArray, KernelJobError};
-use titan_proto::files::BlobId;
+use titan_project::reuse::record::Record;
+use titan_proto::files::{BlobId, LocalPath, LocalPattern};
+use titan_proto::id::JobId;
+use titan_spec::batch::file_query::FileQueryKind;
 use titan_spec::batch::job::EnvVar;
 use titan_spec::batch::{Batch, BatchFileInfo, BatchKind, Job, RunSpec};
-use titan_spec::batch_file::select::{self, SelectError};
+use titan_spec::batch_file::last_run::LastRun;
+use titan_spec::batch_file::select::{self, JobHistory, SelectError};
 use titan_spec::batch_file::{self, BatchFile, BatchFileContext, JobEntry};
 use titan_store::BatchStore;
 
@@ -48,7 +51,24 @@ pub struct Selection<'a> {
 
 /// Reads a batch file, and returns `batch` with the file's name, root directory and jobs.
 pub fn load(batch: Batch, request: &BatchFileRequest<'_>) -> Result<Batch, LifecycleError> {
-    let mut file = batch_file::read(request.path, &request.context)?;
+    let (mut loaded, mut warnings) = load_with(batch.clone(), request, &request.context)?;
+    let hidden_paths = request.selection.find_old_axis_values(&mut loaded);
+    if !hidden_paths.is_empty() {
+        (loaded, warnings) = load_with(batch, request, &BatchFileContext { hidden_paths, ..request.context.clone() })?;
+    }
+    for warning in &warnings {
+        request.selection.frontend.warn_about(&loaded, warning);
+    }
+    Ok(loaded)
+}
+
+/// Also returns the warnings about the file.
+fn load_with(
+    batch: Batch,
+    request: &BatchFileRequest<'_>,
+    context: &BatchFileContext,
+) -> Result<(Batch, Vec<String>), LifecycleError> {
+    let mut file = batch_file::read(request.path, context)?;
     let variables = request.context.variables.iter().map(|(name, value)| format!("--set={name}={value}"));
     let env = request.env.iter().map(env_argument);
     let file_info = BatchFileInfo {
@@ -73,8 +93,7 @@ pub fn load(batch: Batch, request: &BatchFileRequest<'_>) -> Result<Batch, Lifec
         job.env.extend_from_slice(&request.env);
         jobs.push(job);
     }
-    file.into_result(errors)?;
-    Ok(Batch { jobs, ..batch })
+    Ok((Batch { jobs, ..batch }, file.into_result(errors)?.warnings))
 }
 
 impl Selection<'_> {
@@ -85,13 +104,9 @@ impl Selection<'_> {
         };
         let all_jobs = names_in(&file);
         select::force(&mut file, self.forced)?;
-        let record = LazyCell::new(|| {
-            records::open(batch, &BatchStore::locate(self.batch_dir).ok()?, /* is_needed */ true, self.frontend)
-        });
-        let created_paths = |job: &Job| record.as_ref().map(|record| record.created_paths(job, &batch.root));
-        select::hide_outputs_of_absent_rows(&mut file, &|job| created_paths(job).unwrap_or_default());
         if !self.only.is_empty() {
-            file = select::only(file, self.only, &|job: &Job| record.as_ref()?.last_run(job, &batch.root))?;
+            let history = RecordedJobs { record: self.open_record(batch), root: &batch.root };
+            file = select::only(file, self.only, &history)?;
         } else if !self.until.is_empty() {
             file = select::until(file, self.until)?;
         }
@@ -102,10 +117,54 @@ impl Selection<'_> {
         if let BatchKind::File(info) = &mut batch.kind {
             info.omitted_jobs = omitted_jobs.into_iter().collect();
         }
-        for warning in &file.warnings {
-            self.frontend.warn_about(batch, warning);
-        }
         Ok(file)
+    }
+
+    fn open_record(&self, batch: &Batch) -> Record {
+        let store = BatchStore::locate(self.batch_dir).ok();
+        store.and_then(|store| records::open(batch, &store, self.frontend)).unwrap_or_default()
+    }
+
+    /// Returns the old outputs that the glob of an axis has matched, unless a job with such an axis may get them.
+    fn find_old_axis_values(&self, batch: &mut Batch) -> BTreeSet<LocalPath> {
+        let mut globs = Vec::new();
+        for (id, job) in (0..).map(JobId).zip(&batch.jobs) {
+            let queries = job.derived.axis_files.iter().filter(|query| query.kind == FileQueryKind::Glob);
+            globs.extend(queries.map(|query| (id, LocalPattern::new(&query.path, /* is_glob */ true))));
+        }
+        if globs.is_empty() {
+            return BTreeSet::new();
+        }
+        let record = self.open_record(batch);
+        if !globs.iter().any(|(_, glob)| record.has_created_match(glob)) {
+            return BTreeSet::new();
+        }
+        records::set_old_outputs(batch, &record);
+        let (mut hidden, mut visible) = (BTreeSet::new(), BTreeSet::new());
+        for (id, glob) in globs {
+            for old in
+                batch.old_outputs().with_prefix(glob.literal_prefix()).iter().filter(|old| glob.expands_to(&old.path))
+            {
+                let paths = if old.is_hidden_from(id, &batch.jobs[id.0 as usize]) { &mut hidden } else { &mut visible };
+                paths.insert(old.path.clone());
+            }
+        }
+        &hidden - &visible
+    }
+}
+
+struct RecordedJobs<'a> {
+    record: Record,
+    root: &'a Path,
+}
+
+impl JobHistory for RecordedJobs<'_> {
+    fn last_run(&self, job: &Job) -> Option<LastRun> {
+        self.record.last_run(job, self.root)
+    }
+
+    fn written_paths(&self, job: &Job) -> Vec<LocalPath> {
+        self.record.written_paths(job, self.root)
     }
 }
 

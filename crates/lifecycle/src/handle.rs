@@ -97,13 +97,20 @@ impl BatchHandle {
 
     /// Returns warnings about the tasks' files, such as conflicting outputs and files that were left on the hosts.
     ///
-    /// Stale output files are reported only if `is_idle` is true, because a running batch may still replace them.
+    /// Files that were not deleted are reported only if `is_idle` is true, because a batch deletes them at its end.
     pub fn file_warnings(&self, is_idle: bool) -> Result<Vec<String>, Error> {
         let batch = self.specification()?.batch;
         let summary = FileSummary::read(&self.stored.path, &batch, is_idle)?;
         let history = HistoryReader::read_stopped(&self.stored.path, Some(batch.clone()))?;
         let conflict_messages = summary.conflict_messages(&batch.kind, &history.naming);
-        Ok([conflict_messages, summary.warnings(&self.stored.command("fetch"))].concat())
+        Ok([conflict_messages, summary.errors().to_vec(), summary.warnings(&self.stored.command("fetch"))].concat())
+    }
+
+    /// Fails if the results so far differ from those of a local run, although their tasks have completed.
+    pub fn check_results(&self) -> Result<(), Error> {
+        let batch = self.specification()?.batch;
+        let summary = FileSummary::read(&self.stored.path, &batch, /* has_batch_stopped */ false)?;
+        if summary.errors().is_empty() { Ok(()) } else { Err(Error::local(summary.errors().join("\n"))) }
     }
 
     pub fn status(&self) -> Result<BatchView, Error> {

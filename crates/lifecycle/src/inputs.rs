@@ -7,14 +7,13 @@ use titan_config::Error;
 use titan_config::text::{format_path_list, pluralize, printable};
 use titan_config::units::human_size;
 use titan_manager::journal::RecoveredState;
-use titan_project::files::listing::{InputFile, InputFileKind};
 use titan_project::files::project::SharedFiles;
 use titan_project::files::{InputError, credentials, listing};
 use titan_project::snapshot;
 use titan_project::snapshot::{InputChanges, InputSnapshot};
-use titan_proto::files::parent_dirs;
 use titan_spec::batch::{Batch, Job};
 use titan_store::dir::BatchDir;
+use titan_store::versions::VersionStore;
 use titan_store::view;
 
 use crate::error::LifecycleError;
@@ -143,24 +142,6 @@ fn describe_shared_files(
             printable(&error.to_string())
         ));
     }
-    // A checkpoint path without placeholders is the same for all tasks, so any task number gives the same result.
-    let checkpoint_path = job
-        .checkpoint
-        .as_ref()
-        .filter(|checkpoint| !checkpoint.path.has_placeholders())
-        .and_then(|checkpoint| checkpoint.expand_path(&[], 1).ok());
-    let is_uploaded = |path: &Vec<u8>| {
-        let is_at_or_below_path = |file: &InputFile| {
-            parent_dirs(&file.task_path).chain([&file.task_path[..]]).any(|ancestor| ancestor == path)
-        };
-        files.iter().any(|file| file.kind != InputFileKind::Directory && is_at_or_below_path(file))
-    };
-    if let Some(path) = checkpoint_path.filter(is_uploaded) {
-        lines.push(format!(
-            "every task starts from the local checkpoint {}; to start from the beginning, delete or exclude it",
-            format_path_list([&path])
-        ));
-    }
     let external_symlinks: Vec<Vec<u8>> =
         files.iter().filter(|file| file.is_external_symlink()).map(|file| file.task_path.to_vec()).collect();
     if !external_symlinks.is_empty() {
@@ -211,7 +192,6 @@ pub(crate) fn select_version(
             batch,
             &format!("{summary}; the remaining tasks get the new version (for the old one, use --inputs old)"),
         );
-        changes.accept_edited_outputs(directory.path()).map_err(LifecycleError::CannotUseNewInputs)?;
         return take_snapshot(batch, directory, frontend).map(drop);
     }
     frontend.notice(
@@ -227,6 +207,33 @@ pub(crate) fn select_version(
             ),
         );
     }
+    Ok(())
+}
+
+/// Reports the outputs of completed tasks that have been edited. Successors get the edits only if the user has asked for
+/// the new version, because an edit may be an accident.
+pub(crate) fn handle_edited_outputs(
+    batch: &Batch,
+    directory: &BatchDir,
+    recovered: &RecoveredState,
+    requested_version: Option<InputVersion>,
+    frontend: &dyn Frontend,
+) -> Result<(), LifecycleError> {
+    let edits = snapshot::edited_outputs(batch, directory.path(), recovered);
+    if edits.is_empty() {
+        return Ok(());
+    }
+    let paths = format_path_list(&edits.iter().map(|(_, path)| path.to_vec()).collect::<BTreeSet<_>>());
+    let effect = if requested_version == Some(InputVersion::New) {
+        let version_store = VersionStore::new(directory.path());
+        for (task, path) in &edits {
+            version_store.mark_outdated(*task, path).map_err(LifecycleError::CannotUseNewInputs)?;
+        }
+        "get your edits"
+    } else {
+        "do not get your edits (to use them, add --inputs new)"
+    };
+    frontend.notice(batch, &format!("edited since tasks wrote them: {paths}; the remaining tasks {effect}"));
     Ok(())
 }
 

@@ -11,13 +11,13 @@ use titan_config::text::printable;
 use titan_manager::LEASE_GRACE_PERIOD;
 use titan_manager::journal::{BootId, RecoveredState};
 use titan_proto::id::BatchId;
-use titan_spec::batch::{Batch, BatchFileInfo, BatchKind, Job};
+use titan_spec::batch::{Batch, BatchKind, Job};
 use titan_store::end_marker::EndMarker;
 use titan_store::{BatchStore, StoredBatch, view};
 
 use crate::frontend::Frontend;
 use crate::handle::BatchHandle;
-use crate::related_batches;
+use crate::related_batches::{self, has_same_variables};
 
 /// Fails if another batch of the same file may have running tasks, and has the same variables or outputs. `own_id` is
 /// set if `batch` is being resumed.
@@ -94,12 +94,6 @@ fn may_have_running_attempts(stored: &StoredBatch, batch: &Batch) -> bool {
     let granted_leases = recovered.host_names.iter().map(|host| recovered.granted_lease(host));
     let lease = granted_leases.fold(batch.settings.apply_to(&batch.cluster.scheduler).lease, Duration::max);
     stored.idle_time() <= lease.saturating_add(LEASE_GRACE_PERIOD) && may_have_left_attempts(&recovered, batch)
-}
-
-/// A variable that only one of the batches has does not make them differ, because an edit of the file has added it.
-fn has_same_variables(file: &BatchFileInfo, other: &BatchFileInfo) -> bool {
-    let is_same = |(name, value)| other.variables.get(name).is_none_or(|other_value| other_value == value);
-    file.env_hash == other.env_hash && file.variables.iter().all(is_same)
 }
 
 /// Returns an output of one batch that is also an output of the other, or is inside one.

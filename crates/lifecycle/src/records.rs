@@ -1,6 +1,6 @@
 //! Keeps the record of each batch file up to date with its batches.
 //!
-//! A failure here only costs reruns, so it is a warning.
+//! A failure here is a warning. The run then treats the project like one in which the batch file has never run.
 
 use std::io;
 use std::path::PathBuf;
@@ -9,7 +9,7 @@ use titan_config::Error;
 use titan_project::reuse::record::Record;
 use titan_project::reuse::record::edits::ProjectOutputs;
 use titan_project::reuse::record::store::{self, ProjectLocation, RecordStore};
-use titan_spec::batch::{Batch, BatchKind, Job};
+use titan_spec::batch::{Batch, BatchKind, EditedOutput, OldOutputs};
 use titan_store::specification::reject_legacy;
 use titan_store::{BatchStore, StoredBatch};
 
@@ -18,8 +18,8 @@ use crate::handle::BatchHandle;
 
 pub use store::RecordFile;
 
-/// Brings the record of a batch file up to date, before a batch of it starts. Returns the record if `is_needed`.
-pub(crate) fn open(batch: &Batch, store: &BatchStore, is_needed: bool, frontend: &dyn Frontend) -> Option<Record> {
+/// Brings the record of a batch file up to date, before a batch of it starts, and returns it.
+pub(crate) fn open(batch: &Batch, store: &BatchStore, frontend: &dyn Frontend) -> Option<Record> {
     let location = ProjectLocation::of_batch(batch)?;
     let record = with_records(store, frontend, |records| {
         // These batches are running, were killed, or are from an older release. Their project may have moved since.
@@ -40,28 +40,41 @@ pub(crate) fn open(batch: &Batch, store: &BatchStore, is_needed: bool, frontend:
             }
         }
         records.claim(&location)?;
-        if is_needed { records.load(&location) } else { Ok(Record::default()) }
+        records.load(&location)
     });
-    is_needed.then(|| record.unwrap_or_default())
+    Some(record.unwrap_or_default())
 }
 
-/// Like [`open`], for a batch that is about to run. Returns the record if the batch reuses results.
-pub(crate) fn open_for_run(batch: &Batch, store: &BatchStore, frontend: &dyn Frontend) -> Option<Record> {
-    open(batch, store, batch.settings.reuse_results, frontend)
+/// Like [`open`], for a batch that is about to run again. Updates its old outputs, because tasks have written more of them
+/// and the user may have edited some.
+pub(crate) fn open_for_resume(batch: &mut Batch, store: &BatchStore, frontend: &dyn Frontend) -> Option<Record> {
+    let record = open(batch, store, frontend)?;
+    set_old_outputs(batch, &record);
+    Some(record)
 }
 
-/// Like [`open_for_run`], for a new batch. Notes in `batch` which outputs the user has edited, and fails if it would
-/// replace one without `--force`.
+/// Notes in `batch` which files its tasks must not get. Returns the outputs of the record that have been edited.
+pub(crate) fn set_old_outputs(batch: &mut Batch, record: &Record) -> Vec<EditedOutput> {
+    let edits = ProjectOutputs::new(record, &[]).edited_outputs(&batch.root);
+    let old_outputs =
+        if batch.settings.keeps_old_files { OldOutputs::default() } else { record.old_outputs(batch, &edits) };
+    if let BatchKind::File(file) = &mut batch.kind {
+        file.old_outputs = old_outputs;
+    }
+    edits
+}
+
+/// Like [`open`], for a new batch. Notes its old and its edited outputs in `batch`, and fails if it would replace an
+/// edited one without `--force`. Returns the record if the batch reuses results.
 pub(crate) fn open_for_start(
     batch: &mut Batch,
     store: &BatchStore,
     frontend: &dyn Frontend,
 ) -> Result<Option<Record>, Error> {
-    let is_needed = batch.settings.reuse_results || batch.jobs.iter().any(Job::has_output_files);
-    let Some((record, location)) = open(batch, store, is_needed, frontend).zip(ProjectLocation::of_batch(batch)) else {
+    let Some((record, location)) = open(batch, store, frontend).zip(ProjectLocation::of_batch(batch)) else {
         return Ok(None);
     };
-    let mut edits = ProjectOutputs::new(&record, &[]).edited_outputs(&batch.root);
+    let mut edits = set_old_outputs(batch, &record);
     // Another batch file of the project may have written the same paths. Its record can be large.
     if !edits.is_empty() || record.lacks_jobs_of(batch) {
         let others = with_records(store, frontend, |records| Ok(records.load_others(&location))).unwrap_or_default();

@@ -1,6 +1,9 @@
 //! Finds other batches of the same batch file, to reuse their durations and to warn about newer runs.
 
-use titan_config::text::pluralize;
+use std::sync::Arc;
+
+use titan_config::Error;
+use titan_config::text::{pluralize, printable};
 use titan_proto::id::BatchId;
 use titan_spec::batch::{Batch, BatchFileInfo, BatchKind};
 use titan_store::end_marker::BatchLifecycle;
@@ -9,6 +12,7 @@ use titan_store::view::BatchOverview;
 use titan_store::{BatchStore, StoredBatch, job_durations};
 
 use crate::frontend::Frontend;
+use crate::handle::BatchHandle;
 
 /// Returns the batches created from the same file as `batch`, newest first, each with the file info that it recorded.
 ///
@@ -67,6 +71,29 @@ pub(crate) fn suggest_reuse(batch: &Batch, store: &BatchStore, frontend: &dyn Fr
         );
         frontend.notice(batch, &message);
     }
+}
+
+/// A variable that only one of the batches has does not make them differ, because an edit of the file has added it.
+pub(crate) fn has_same_variables(file: &BatchFileInfo, other: &BatchFileInfo) -> bool {
+    let is_same = |(name, value)| other.variables.get(name).is_none_or(|other_value| other_value == value);
+    file.env_hash == other.env_hash && file.variables.iter().all(is_same)
+}
+
+/// Fails if `--reuse` would repeat the work of a detached batch, whose results enter the record when it is downloaded.
+pub(crate) fn check_downloaded(batch: &Batch, store: &BatchStore, frontend: &Arc<dyn Frontend>) -> Result<(), Error> {
+    let BatchKind::File(file) = &batch.kind else { return Ok(()) };
+    if !batch.settings.reuse_results {
+        return Ok(());
+    }
+    let newest = find(batch, store, &**frontend).find(|(_, other_file)| has_same_variables(file, other_file));
+    let Some((other, _)) = newest else { return Ok(()) };
+    if !BatchHandle::new(other.clone(), Arc::clone(frontend)).is_detached() {
+        return Ok(());
+    }
+    let file_name = printable(&file.display_path.to_string_lossy());
+    let message = format!("batch {} has run {file_name} on its hosts, and has not been downloaded", other.id);
+    let hint = format!("to reuse its results, first run: {}; to run all tasks, omit --reuse", other.command("attach"));
+    Err(Error::usage(message).with_hint(hint))
 }
 
 /// Warns about the batches of the same file that are newer than the one that is being resumed.

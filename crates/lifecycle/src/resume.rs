@@ -63,7 +63,7 @@ impl BatchHandle {
             store.open(stored, &|legacy| frontend.convert_legacy(legacy))?,
             RunMode::Resumed,
         );
-        let OpenBatch { batch, directory, recovered, .. } = &mut open_batch;
+        let OpenBatch { batch, directory, recovered, engine_options, .. } = &mut open_batch;
         if batch.is_embedded() {
             return Err(LifecycleError::Embedded { operation: "resume", batch: Box::new(stored.clone()) });
         }
@@ -109,7 +109,9 @@ impl BatchHandle {
         titan_report::check_output_paths(&batch.output, &batch.working_dir)?;
         reopen_pipe(batch, directory, recovered, options.more_values)?;
         kernel::check_resumed(batch, directory.path())?;
+        engine_options.record = records::open_for_resume(batch, &store, &**frontend);
         inputs::select_version(batch, directory, recovered, input_version, &**frontend)?;
+        inputs::handle_edited_outputs(batch, directory, recovered, options.inputs, &**frontend)?;
         options.limits.store(self, batch, recovered)?;
         if !recovered.is_cancel_requested
             && let Some(warning) = environment::describe_changes(batch, directory)
@@ -128,12 +130,8 @@ impl BatchHandle {
             );
         }
         related_batches::warn_about_newer_runs(batch, &store, &stored.id, &**frontend);
-        if batch.settings.reuse_results {
-            open_batch.engine_options.record = records::open_for_run(batch, &store, &**frontend);
-        }
-        open_batch.engine_options.retired_hosts = retired_hosts;
-        open_batch.engine_options.should_retry_failed =
-            options.retry_failed && !open_batch.recovered.is_cancel_requested;
+        engine_options.retired_hosts = retired_hosts;
+        engine_options.should_retry_failed = options.retry_failed && !recovered.is_cancel_requested;
         Ok(ResumeOutcome::Open(Box::new(open_batch)))
     }
 

@@ -14,6 +14,7 @@ use titan_engine::summary::{DeliverySummary, RunSummary};
 use titan_engine::tally::files::FileSummary;
 use titan_manager::journal::RecoveredState;
 use titan_project::environment::InstallReporter;
+use titan_project::report::ResultError;
 use titan_spec::batch::Batch;
 use titan_store::detached::DetachRecord;
 use titan_store::dir::{BatchDir, OpenedBatch};
@@ -151,6 +152,7 @@ impl<'a> BatchRun<'a> {
             };
             let had_retained_files = prepared.recovered().has_retained_files;
             let had_repeated_tasks = prepared.recovered().has_repeated_tasks;
+            let lost_results = prepared.recovered().warnings.lost_results.clone();
             let task_logs = TaskLogs::open(&prepared, log_mode, retry_failed).map_err(titan_config::Error::from)?;
             let reporter = task_logs.wrap(presenter.take_reporter()?);
             let mut run_report = match mode {
@@ -164,6 +166,10 @@ impl<'a> BatchRun<'a> {
             presenter.clear();
             run_report.has_retained_files |= had_retained_files;
             run_report.has_repeated_tasks |= had_repeated_tasks;
+            if let Some((host, reason)) = lost_results.or(run_report.lost_results.take()) {
+                let host = presenter.tally().host_name(host).to_owned();
+                run_report.output_report.errors.push(ResultError::LostOnHost { host, reason });
+            }
             if presenter.has_panicked() {
                 // Report only the panic, because it probably caused any other errors.
                 run_report.shutdown_reason = Some(ShutdownReason::Bug);
@@ -254,9 +260,8 @@ impl RunFinalizer<'_> {
         if let RunMode::Download(detach_record) = self.mode {
             self.finalize_download(detach_record, &mut run_report)?;
         }
-        let outcome = BatchOutcome::from_report(&run_report);
-        if outcome == BatchOutcome::Detached {
-            return Ok(FinishedRun { outcome, run_report });
+        if run_report.disposition == BatchDisposition::Detached {
+            return Ok(FinishedRun { outcome: BatchOutcome::Detached, run_report });
         }
         let output_report = std::mem::take(&mut run_report.output_report);
         let file_summary = FileSummary::after_run(
@@ -265,8 +270,9 @@ impl RunFinalizer<'_> {
             run_report.has_retained_files || run_report.has_repeated_tasks,
             output_report,
         )
-        .await
-        .with_reused_jobs(self.batch, &run_report.totals.counters);
+        .await;
+        run_report.has_wrong_results = !file_summary.errors().is_empty();
+        let outcome = BatchOutcome::from_report(&run_report);
         // Only the first run can establish this, because a host may have been usable in an earlier run.
         let hosts_never_usable =
             self.is_first_run && presenter.tally().current_hosts().all(|(_, host)| host.has_permanent_error);

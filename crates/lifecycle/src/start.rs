@@ -48,6 +48,7 @@ impl NewBatch {
     ) -> Result<Self, LifecycleError> {
         let store = BatchStore::locate(options.batch_dir)?.with_removal_hook(records::save_before_removal);
         let start_lock = overlap::check_batch_file(&batch, None, &store, &frontend)?;
+        related_batches::check_downloaded(&batch, &store, &frontend)?;
         inspect(&batch, &store, &options, &*frontend)?;
         related_batches::inherit_durations(&mut batch, &store, &*frontend);
         let record = records::open_for_start(&mut batch, &store, &*frontend)?;
@@ -69,7 +70,8 @@ impl NewBatch {
         };
         drop(start_lock);
         environment::record(&specification.batch, &directory).map_err(LifecycleError::Write)?;
-        let value_observer = streamed_values::observer(&specification.batch, Arc::clone(&frontend));
+        let mut engine_options = EngineOptions { record, ..options.engine_options };
+        engine_options.value_observers.extend(streamed_values::observer(&specification.batch, Arc::clone(&frontend)));
         Ok(Self(OpenBatch {
             handle: BatchHandle::new(directory.to_stored(), frontend),
             batch: specification.batch,
@@ -77,7 +79,7 @@ impl NewBatch {
             recovered: RecoveredState::default(),
             mode,
             log_mode: if options.append_to_logs { LogMode::Append } else { LogMode::Replace },
-            engine_options: EngineOptions { record, value_observer, ..options.engine_options },
+            engine_options,
             is_recovery: false,
         }))
     }
@@ -122,9 +124,10 @@ pub fn plan(
     frontend: &dyn Frontend,
 ) -> Result<Plan, Error> {
     let store = BatchStore::locate(options.batch_dir)?;
-    let record = records::open_for_start(&mut batch.clone(), &store, frontend).unwrap_or_else(|error| {
+    let batch = &mut batch.clone();
+    let record = records::open_for_start(batch, &store, frontend).unwrap_or_else(|error| {
         frontend.warn(&format!("warning: a real run would stop, because {}", error.problem));
-        records::open_for_run(batch, &store, frontend)
+        records::open_for_resume(batch, &store, frontend)
     });
     let directory = store.create_for_dry_run(RandomState::new().hash_one(now_ms()))?;
     let options = EngineOptions { record, ..EngineOptions::default() };

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use titan_config::templates::{ShellTemplate, Template};
 use titan_config::text::pluralize;
-use titan_engine::run::ValueObserver;
+use titan_engine::tasks::feed::ValueObserver;
 use titan_spec::batch::{Batch, Job, JobValues, RunSpec};
 
 use crate::frontend::Frontend;
@@ -29,7 +29,7 @@ pub(crate) fn observer(batch: &Batch, frontend: Arc<dyn Frontend>) -> Option<Val
     let mut remaining_tasks = if are_commands { CHECKED_TASKS } else { 1 };
     Some(Box::new(move |values| {
         if remaining_tasks == 0 {
-            return;
+            return Ok(());
         }
         remaining_tasks -= 1;
         let job = &batch.jobs[0];
@@ -42,6 +42,7 @@ pub(crate) fn observer(batch: &Batch, frontend: Arc<dyn Frontend>) -> Option<Val
             frontend.warn_about(&batch, &format!("warning: {warning}"));
             remaining_tasks = 0;
         }
+        Ok(())
     }))
 }
 

@@ -64,7 +64,7 @@ const MAX_SIGNED_FILE_BYTES: usize = 64 << 20;
 /// A shared handle to the results that a batch may reuse, and to those that it has reused.
 #[derive(Debug, Clone, Default)]
 pub struct ReuseCache {
-    /// `None` without `--reuse`.
+    /// `None` if the batch has no use for its record.
     results: Option<Arc<EarlierResults>>,
     state: Arc<Mutex<ReuseState>>,
 }
@@ -74,6 +74,10 @@ struct EarlierResults {
     index: ResultIndex,
     /// The directory of all batches.
     store_dir: PathBuf,
+    /// Whether the batch has `--reuse`.
+    reuses_other_batches: bool,
+    /// The tasks that had completed, and were reopened only because a predecessor runs again.
+    rechecked_tasks: BTreeSet<TaskId>,
 }
 
 #[derive(Debug, Default)]
@@ -103,16 +107,21 @@ pub struct Reuse {
 
 impl ReuseCache {
     /// Creates the cache of a batch. Without a record, it reuses nothing more than `recovered` has.
+    ///
+    /// Each of the `rechecked_tasks` keeps the result that it had in this batch if it gets the same inputs again.
     pub fn new(
         record: Option<Record>,
         batch: &Batch,
         stored: &StoredBatch,
         snapshot: &InputSnapshot,
         recovered: &RecoveredState,
+        rechecked_tasks: BTreeSet<TaskId>,
     ) -> Self {
         let results = record.map(|record| EarlierResults {
             index: ResultIndex::new(record, batch, stored.key(), snapshot),
             store_dir: parent_dir(&stored.path).to_owned(),
+            reuses_other_batches: batch.settings.reuse_results,
+            rechecked_tasks,
         });
         let state = ReuseState { ran_at_ms: recovered.reused_tasks.clone(), ..ReuseState::default() };
         Self { results: results.map(Arc::new), state: Arc::new(Mutex::new(state)) }
@@ -125,7 +134,7 @@ impl ReuseCache {
     }
 
     pub fn is_enabled(&self) -> bool {
-        self.results.is_some()
+        self.results.as_ref().is_some_and(|results| results.reuses_other_batches)
     }
 
     /// Returns `true` if no run of the batch file has started a task, as far as the record knows.
@@ -146,7 +155,8 @@ impl ReuseCache {
     ) -> Result<Reuse, RerunReason> {
         let results = self.results.as_ref().ok_or(RerunReason::NoResult)?;
         let query = results.index.query(task.job, signature)?;
-        let id = results.index.find(&query, &mut lock(&self.state).claims)?;
+        let find = if results.rechecked_tasks.contains(&task) { ResultIndex::find_own } else { ResultIndex::find };
+        let id = find(&results.index, &query, &mut lock(&self.state).claims)?;
         let result = results.check_outputs(id, hasher, may_be_absent).map_err(|reason| match reason {
             RerunReason::Output(path) if results.index.is_temporary(task.job) => RerunReason::TemporaryOutput(path),
             reason => reason,
@@ -226,9 +236,10 @@ impl ReuseCache {
         lock(&self.state).planned.get_mut(&task)?.take().map(|reuse| *reuse)
     }
 
-    /// Returns `true` if the batch has `--reuse`, and the plan has left a task open.
+    /// Returns `true` if a task may have a result to reuse, and the plan has left it open.
     pub fn is_undecided(&self, task: TaskId) -> bool {
-        self.is_enabled() && !lock(&self.state).planned.contains_key(&task)
+        let is_rechecked = self.results.as_ref().is_some_and(|results| results.rechecked_tasks.contains(&task));
+        (self.is_enabled() || is_rechecked) && !lock(&self.state).planned.contains_key(&task)
     }
 
     /// Returns `true` if the plan has chosen results that the scheduler has not reached yet.
@@ -281,7 +292,7 @@ impl EarlierResults {
         hasher: &InputHasher,
         may_be_absent: bool,
     ) -> Result<ReusedResult, RerunReason> {
-        let Self { index, store_dir } = self;
+        let Self { index, store_dir, .. } = self;
         let checker = OutputChecker { record: &index.record, root: &index.root, store_dir, hasher: &hasher.for_task() };
         checker.check(index.result(id), may_be_absent)
     }

@@ -1,5 +1,6 @@
 //! Glob expansion for inputs, and exclude patterns in `.gitignore` syntax.
 
+use std::collections::BTreeSet;
 use std::os::unix::ffi::OsStringExt;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
@@ -9,7 +10,7 @@ use rustix::io::Errno;
 use titan_config::Diagnostic;
 use titan_config::paths::resolve_path;
 use titan_fs::temp_files::is_temp_file_name;
-use titan_proto::files::{glob_matches, has_glob, unescape_glob};
+use titan_proto::files::{LocalPath, glob_matches, has_glob, unescape_glob};
 
 use crate::paths::{path_from_bytes, printable_path};
 
@@ -30,6 +31,25 @@ pub struct LocalFiles<'a>(pub &'a Path);
 impl LocalFiles<'_> {
     fn resolve(&self, path: &[u8]) -> PathBuf {
         resolve_path(self.0, path_from_bytes(path))
+    }
+}
+
+/// Local files, of which a glob does not match the given ones.
+pub(crate) struct VisibleFiles<'a>(pub LocalFiles<'a>, pub &'a BTreeSet<LocalPath>);
+
+impl FileTree for VisibleFiles<'_> {
+    fn list(&self, dir: &[u8]) -> io::Result<Vec<(Vec<u8>, bool)>> {
+        let (mut entries, dir) = (self.0.list(dir)?, LocalPath::new(dir));
+        entries.retain(|(name, _)| !self.1.contains(&dir.join(name)));
+        Ok(entries)
+    }
+
+    fn is_dir(&self, path: &[u8]) -> io::Result<bool> {
+        if self.1.contains(&LocalPath::new(path)) { Err(io::ErrorKind::NotFound.into()) } else { self.0.is_dir(path) }
+    }
+
+    fn open(&self, path: &[u8]) -> io::Result<fs::File> {
+        self.0.open(path)
     }
 }
 

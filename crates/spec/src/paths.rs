@@ -84,6 +84,8 @@ pub enum PathError {
     Empty,
     #[error("an empty value turns the path into '{0}'")]
     EmptyCell(String),
+    #[error("an empty value turns an input into '{0}', which may match the files of other tasks")]
+    WidenedGlob(String),
     #[error("an empty placeholder makes the path absolute: '{0}'")]
     AccidentallyAbsolute(String),
     #[error(

@@ -127,6 +127,7 @@ impl BatchSpecification {
         if body_version < BODY_VERSION {
             let mut specification = convert(&LegacySpecification { header, body, batch_dir })?;
             keep_rendering_behavior(&mut specification.batch, &[FORMAT_2, FORMAT_3]);
+            specification.batch.settings.keeps_old_files = true;
             return Ok(specification);
         }
         Self::decode(header, body).ok_or_else(corrupt_error)
@@ -142,6 +143,7 @@ impl BatchSpecification {
             Some(BATCH_FORMAT) => {}
             Some(_) => return None,
         }
+        batch.settings.keeps_old_files |= format != Some(BATCH_FORMAT);
         Some(Self { header, secret, batch })
     }
 

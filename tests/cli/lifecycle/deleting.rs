@@ -170,7 +170,9 @@ fn clean_keeps_backups_and_outputs_that_could_not_be_written() {
     assert_eq!(fs::read(env.batches_dir().join(id).join("replaced/notes")).unwrap(), b"mine");
 
     env.run_sh("mkdir ~/elsewhere; ln -s ~/elsewhere out; echo out >.titanignore").assert_exit_code(0);
-    let id = run_map(&env, "--cluster c.toml -S alpha --sync -s 'rm -rf out; mkdir out; echo {} >out/x' ::: a");
+    env.run_sh("$titan map --cluster c.toml -S alpha --sync -s 'rm -rf out; mkdir out; echo {} >out/x' ::: a")
+        .assert_exit_code(1);
+    let id = titan_tests::test_env::batches::latest_batch_id(&env);
     assert!(env.batches_dir().join(&id).join("undelivered").exists());
     assert_kept(&env, &id, "unfetched_files");
     follow_hint(&env, &id);

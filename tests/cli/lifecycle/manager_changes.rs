@@ -210,7 +210,7 @@ fn file_conflict_under_previous_manager_is_reported() {
         wait_for_task_counts(env, /* completed */ 2, /* running */ 1);
         change
             .apply_and_finish(env, process, /* running */ 1)
-            .assert_exit_code(0)
+            .assert_exit_code(1)
             .assert_stderr_count(1, "shared was written by task");
     });
 }

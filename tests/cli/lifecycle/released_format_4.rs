@@ -43,7 +43,7 @@ fn project_resumes_with_its_snapshot_and_conflict() {
     // The last task copies this file into its result. It contained "stored" when the batch started.
     fixture.env.write("version", "edited later\n");
     let second_log = format!("log.{}-train-2", fixture.batch_id);
-    let output = fixture.run_titan("resume -v BATCH").assert_exit_code(0);
+    let output = fixture.run_titan("resume -v BATCH").assert_exit_code(1);
     output.assert_stderr_count(1, " started on ").assert_stderr_contains(&second_log);
     assert_eq!(fixture.env.read_text("summary"), "stored\n1\n2\n");
     assert_eq!(["log", &second_log].map(|name| fixture.env.read_text(name)), ["log 1\n", "log 2\n"]);

@@ -104,7 +104,7 @@ fn per_task_dependency_passes_files_of_matching_predecessor() {
         &[("train", "array = { n = [1, 2] }", "echo {n} > model"), ("score", score_keys, "cat model* > score{n}")],
     );
     env.run_titan("batch b.toml --cluster c.toml")
-        .assert_exit_code(0)
+        .assert_exit_code(1)
         .assert_stderr_contains("model was written by task train:1");
     assert_eq!(env.read_text("score1") + &env.read_text("score2"), "1\n2\n");
 }
@@ -187,12 +187,12 @@ fn retry_receives_locally_edited_predecessor_output() {
         &[PIPELINE[0], ("clean", "after = ['load']", "grep fixed data && echo more >> data")],
     );
     env.run_titan("batch b.toml").assert_exit_code(1);
-    // `clean` succeeds only if it gets this edit, which `--inputs old` withholds.
+    // `clean` succeeds only if it gets this edit, which takes `--inputs new`.
     env.write("data", "fixed\n");
-    env.run_titan("resume --retry-failed --inputs old")
+    env.run_titan("resume --retry-failed")
         .assert_exit_code(1)
-        .assert_stderr_contains("changed since the batch started: data");
-    env.run_titan("resume --retry-failed").assert_exit_code(0);
+        .assert_stderr_contains("edited since tasks wrote them: data");
+    env.run_titan("resume --retry-failed --inputs new").assert_exit_code(0);
     assert_eq!(env.read_text("data"), "fixed\nmore\n");
 }
 
@@ -207,8 +207,8 @@ fn retry_receives_local_changes_without_affecting_identical_files() {
     env.run_sh("chmod +x x; echo new > y").assert_exit_code(0);
     env.run_titan("resume --retry-failed --inputs old")
         .assert_exit_code(1)
-        .assert_stderr_contains("changed since the batch started: x, y");
-    env.run_titan("resume --retry-failed").assert_exit_code(0);
+        .assert_stderr_contains("edited since tasks wrote them: x, y");
+    env.run_titan("resume --retry-failed --inputs new").assert_exit_code(0);
     assert_eq!(env.read_text("out"), "new\necho old\necho old\n");
 }
 
@@ -220,7 +220,7 @@ fn each_file_version_keeps_its_mode_and_mtime() {
         ("b", "after = ['a']", "chmod +x x; touch -d @2 y"),
         ("c", "after = ['b']", "echo other > x; chmod 600 y"),
         ("e", "after = ['c']", "chmod 700 x; touch -d @3 x"),
-        ("wait", "", "until test -e $P/done; do sleep 0.05; done"),
+        ("wait", "accumulate = true", "until test -e $P/done; do sleep 0.05; done"),
         ("signal", "after = ['e']", "touch done"),
         ("d", "after = ['b', 'wait']", "stat -c %a:%Y x y > seen"),
     ];
@@ -303,10 +303,11 @@ fn private_output_parent_dir_stays_private() {
 fn parent_dir_chmod_follows_only_explicitly_named_symlinks() {
     // Locally, `p` is a symlink to `target`. The task's `chmod` applies to `target` only if the output names `p`
     // literally.
-    for (output_pattern, expected_mode) in [("p/f", "700\n"), ("'*/f'", "755\n")] {
+    for (output_pattern, exit_code, expected_mode) in [("p/f", 0, "700\n"), ("'*/f'", 1, "755\n")] {
         let env = env_with_host();
         env.run_sh("mkdir target; ln -s target p").assert_exit_code(0);
-        run_map(&env, &format!("-o {output_pattern}"), "mkdir -p p; chmod 700 p; touch p/f", "1").assert_exit_code(0);
+        run_map(&env, &format!("-o {output_pattern}"), "mkdir -p p; chmod 700 p; touch p/f", "1")
+            .assert_exit_code(exit_code);
         assert_eq!(env.run_sh("stat -c %a target").stdout_text(), expected_mode);
     }
 }
@@ -594,10 +595,8 @@ fn unchanged_output_dir_does_not_revert_other_tasks_changes() {
             ],
         );
         let output = env.run_titan(&format!("batch b.toml {host_option}"));
-        output
-            .assert_exit_code(0)
-            .assert_stderr_contains("still exist locally: w/empty")
-            .assert_stderr_excludes("permissions");
+        output.assert_exit_code(0).assert_stderr_excludes("permissions");
+        assert!(!env.path("w/empty").exists());
         assert_eq!(env.run_sh("ls -ld w/private | cut -c-10").stdout_text(), "drwxr-x---\n");
     }
 }
@@ -620,19 +619,21 @@ fn dir_has_latest_mtime_set_by_any_predecessor() {
 }
 
 #[test]
-fn replaced_and_removed_dirs_are_reported_once() {
+fn file_in_place_of_a_local_directory_fails_the_batch() {
     let env = env_with_host();
     env.run_sh("mkdir x empty; touch x/f").assert_exit_code(0);
-    // Job `a` replaces the directory `x` with a file. Job `b` must get that file, although the local directory stays.
+    // Job `b` must get the file, although the local directory is still in its way.
     write_batch_file(
         &env,
         "sync = true",
-        &[("a", "", "rm -r x empty; echo > x"), ("b", "after = ['a']", "test ! -x x")],
+        &[("a", "", "rm -rf x empty; echo > x"), ("b", "after = ['a']", "test ! -x x")],
     );
     env.run_titan("batch b.toml")
-        .assert_exit_code(0)
+        .assert_exit_code(1)
         .assert_stderr_count(1, "did not write x")
-        .assert_stderr_contains("still exist locally: empty, x/f");
+        .assert_stderr_contains("remove what is in their way");
+    env.run_sh("rmdir x; $titan batch b.toml").assert_exit_code(0);
+    assert!(env.path("x").is_file() && !env.path("empty").exists());
 }
 
 #[test]
@@ -673,10 +674,9 @@ fn retry_receives_every_kind_of_local_fix() {
     // In each case, `check_script` fails until the user has run `fix_script` in the project.
     for (predecessor_script, fix_script, check_script) in [
         ("rm f", "echo new > f", "grep new f"),
-        ("mkdir a; touch a/f", "mv a b", "test -e b/f -a ! -e a"),
+        ("mkdir a; touch a/f", "cp -r a b", "test -e b/f"),
         ("touch a", "rm a; mkdir a", "touch a/f"),
         ("mkdir a", "rmdir a; touch a", "cat a"),
-        ("touch lock", "rm lock", "test ! -e lock"),
         ("ln -s missing link", "ln -sf f link", "cat link"),
         ("true", "chmod 700 d", "stat -c %a d | grep 700"),
         ("true", "mkdir out", "touch out/f"),
@@ -685,11 +685,11 @@ fn retry_receives_every_kind_of_local_fix() {
         env.run_sh("mkdir d; touch f").assert_exit_code(0);
         write_batch_file(&env, "sync = true", &[("a", "", predecessor_script), ("b", "after = ['a']", check_script)]);
         env.run_titan("batch b.toml").assert_exit_code(1);
-        env.run_titan("resume --retry-failed").assert_exit_code(1).assert_stderr_excludes("changed since");
+        env.run_titan("resume --retry-failed").assert_exit_code(1).assert_stderr_excludes(" since ");
         env.run_sh(&format!("{fix_script}; $titan resume --retry-failed --inputs old"))
             .assert_exit_code(1)
-            .assert_stderr_contains("changed since");
-        env.run_titan("resume --retry-failed").assert_exit_code(0);
+            .assert_stderr_contains(" since ");
+        env.run_titan("resume --retry-failed --inputs new").assert_exit_code(0).assert_stderr_excludes("not sent");
     }
 }
 
@@ -698,7 +698,7 @@ fn fetch_returns_all_task_files_after_conflict() {
     let env = env_with_host();
     // The two tasks conflict on `run/settings`.
     run_map(&env, "--sync", "mkdir run; echo {} | tee run/settings > run/best{}", "1 2")
-        .assert_exit_code(0)
+        .assert_exit_code(1)
         .assert_stderr_contains("titan fetch");
     env.run_titan("fetch map 2").assert_exit_code(0);
     assert_eq!(
@@ -712,9 +712,9 @@ fn fetch_returns_all_task_files_after_conflict() {
 fn conflicting_build_artifacts_produce_working_hint() {
     // Both tasks write different versions of six object files, which is one conflict more than titan lists by name.
     let build_script = "for n in 1 2 3 4 5 6; do echo {} > $n.o; done; touch out{}";
-    let hint = "declare only the outputs";
+    let hint = "name the files that you need with -o";
     run_map(&env_with_host(), "--sync", build_script, "1 2")
-        .assert_exit_code(0)
+        .assert_exit_code(1)
         .assert_stderr_contains("1 more file saved under another name")
         .assert_stderr_contains(hint);
     run_map(&env_with_host(), "--sync -o out{}", build_script, "1 2")
@@ -736,7 +736,7 @@ fn sidecar_file_stays_with_matching_database_version() {
     for (values, expected) in sample(4, cases) {
         let env = env_with_host();
         run_map(&env, "--sync", "f={}; echo {#} | tee $f", values)
-            .assert_exit_code(0)
+            .assert_exit_code(1)
             .assert_stderr_contains("belongs with");
         let listing =
             env.run_sh(&format!("grep . a.* | sed s/{}/ID/ | LC_ALL=C sort -t: -k1,1 | xargs", latest_batch_id(&env)));
@@ -752,7 +752,7 @@ fn wal_is_not_written_beside_locally_edited_database() {
         // The task creates a WAL without changing the contents of the database, while the user edits the local
         // database.
         let output = run_map(&env, options, &format!("{database_command}; echo > d/a.db-wal; echo >> $P/d/a.db"), "1");
-        output.assert_exit_code(0).assert_stderr_contains("d/a.db-wal belongs with d/a.db");
+        output.assert_exit_code(1).assert_stderr_contains("d/a.db-wal belongs with d/a.db");
         assert!(!env.path("d/a.db-wal").exists(), "{options}");
     }
 }
@@ -781,7 +781,7 @@ db.close()";
 fn conflicting_wal_is_saved_with_its_unchanged_database() {
     for (first, second) in [("closed", "wal"), ("wal", "closed"), ("wal1", "wal2")] {
         let Some(env) = env_with_database() else { return };
-        run_map(&env, "--sync", "./add {}", &format!("{first} {second}")).assert_exit_code(0);
+        run_map(&env, "--sync", "./add {}", &format!("{first} {second}")).assert_exit_code(1);
         let rows = env.run_sh("$titan fetch >&2 && ./rows a.db a.*-2.db *-2/a.db").assert_exit_code(0).stdout_text();
         assert_eq!(rows, format!("{first}\n{second}\n{second}\n"));
     }
@@ -816,20 +816,21 @@ fn wal_is_not_written_beside_identical_database_that_is_in_use() {
     let Some(env) = env_with_database() else { return };
     let file = fs::File::options().append(true).open(env.path("a.db")).unwrap();
     rustix::fs::fcntl_lock(&file, rustix::fs::FlockOperation::LockExclusive).unwrap();
-    run_map(&env, "--sync", "./add {}", "wal").assert_exit_code(0);
+    run_map(&env, "--sync", "./add {}", "wal").assert_exit_code(1);
     drop(file);
     assert_eq!(env.run_sh("./rows a.db a.*-1.db").stdout_text(), "\nwal\n");
 }
 
 #[test]
-fn successor_receives_each_wal_beside_its_own_database() {
+fn successor_does_not_run_on_one_of_two_databases() {
     for (first, second) in [("closed", "wal"), ("wal", "closed")] {
         let Some(env) = env_with_database() else { return };
         let [first_script, second_script] = [first, second].map(|row| format!("./add {row}"));
         let read_job = ("c", "after = ['a', 'b']\noutputs = ['seen']", "./rows a.db a.*.db | sort > seen");
         write_batch_file(&env, "sync = true", &[("a", "", &first_script), ("b", "", &second_script), read_job]);
-        env.run_titan("batch b.toml --local -j1").assert_exit_code(0);
-        assert_eq!(env.read_text("seen"), "closed\nwal\n", "{first} first");
+        env.run_titan("batch b.toml --local -j1").assert_exit_code(1).assert_stderr_contains("independently");
+        assert!(!env.path("seen").exists());
+        assert_eq!(env.run_sh("./rows a.db a.*.db | sort").stdout_text(), "closed\nwal\n", "{first} first");
     }
 }
 
@@ -870,15 +871,14 @@ fn stale_wal_of_replaced_database_is_moved_to_backup() {
 }
 
 #[test]
-fn identical_appends_and_deletions_are_reported() {
+fn identical_appends_fail_the_batch() {
     let env = env_with_host();
     env.write("input", "");
     // Both tasks append the same row, so their versions are identical although a local run would produce two rows. The
-    // identical empty file `done` needs no warning.
-    let output = run_map(&env, "--sync", "echo row >> all.csv; touch done; rm input", "1 2").assert_exit_code(0);
-    output
-        .assert_stderr_contains("several tasks wrote the same files: all.csv\n")
-        .assert_stderr_contains("deleted still exist locally: input\n");
+    // identical empty file `done` is no conflict.
+    let output = run_map(&env, "--sync", "echo row >> all.csv; touch done; rm input", "1 2").assert_exit_code(1);
+    output.assert_stderr_contains("several tasks wrote all.csv, and");
+    assert!(!env.path("input").exists());
 }
 
 #[test]
@@ -887,7 +887,7 @@ fn local_edit_survives_with_every_file_option() {
         let env = env_with_host();
         env.write("f", "draft\n");
         run_map(&env, options, "echo mine >> $P/f; echo final > f", "1")
-            .assert_exit_code(0)
+            .assert_exit_code(1)
             .assert_stderr_contains("f was edited locally");
         // The local file keeps the user's edit, and the task's version is saved next to it.
         assert_eq!(
@@ -920,7 +920,7 @@ fn render_does_not_overwrite_concurrently_edited_image() {
     let process = env.spawn_titan_with_faults(&env.blocking_fault("0.."), "run mandelbrot -v --size 32x32 -o a.png");
     env.write("a.png", "mine");
     env.unblock_tasks();
-    process.wait().assert_exit_code(0).assert_stderr_contains("a.png was edited locally");
+    process.wait().assert_exit_code(1).assert_stderr_contains("a.png was edited locally");
     assert_eq!(env.read_text("a.png"), "mine");
     assert!(env.read(&format!("a.{}-1.png", latest_batch_id(&env))).starts_with(b"\x89PNG"));
 }
@@ -934,11 +934,11 @@ fn local_symlinks_are_not_overwritten() {
     run_map(&env, "-i named -o named", "echo new >> named", "1").assert_exit_code(0);
     // A symlink inside an output directory causes a conflict.
     run_map(&env, "-o d", "mkdir d; echo other > d/inner", "1")
-        .assert_exit_code(0)
+        .assert_exit_code(1)
         .assert_stderr_contains("is saved as d/inner.");
     // So does a symlink that both the user and the task have changed.
     run_map(&env, "--sync", "ln -sfn mine $P/latest; ln -sfn theirs latest", "1")
-        .assert_exit_code(0)
+        .assert_exit_code(1)
         .assert_stderr_contains("is saved as latest.");
     assert_eq!(env.run_sh("readlink named d/inner latest; cat real").stdout_text(), "real\n../real\nmine\nold\nnew\n");
 }
@@ -1016,7 +1016,7 @@ fn output_blocked_by_symlink_is_retained_and_reaches_successors() {
         &[("a", "", "mkdir results; echo 1 > results/x"), ("b", "after = ['a']", "cp results/x y")],
     );
     env.run_titan("batch b.toml --cluster c.toml")
-        .assert_exit_code(0)
+        .assert_exit_code(1)
         .assert_stderr_contains("did not write results/x of task a: results is a symlink");
     assert_eq!(env.run_sh("$titan fetch b >&2; cat y *-a-1/results/x").stdout_text(), "1\n1\n");
     assert!(!env.path("results/x").exists());
@@ -1095,67 +1095,32 @@ fn retry_command_warns_that_tasks_miss_local_edits() {
 }
 
 #[test]
-fn output_that_task_never_wrote_is_reported() {
-    for options in ["--sync -o a.out", "--base a.out -o a.out", "-i a.out -o a.out", "--sync -o a.out\\*"] {
+fn output_that_task_never_wrote_fails_it_unless_it_is_an_input() {
+    for (options, exit_code) in
+        [("--sync -o a.out", 1), ("--sync -o a.out\\*", 1), ("--base a.out -o a.out", 0), ("-i a.out -o a.out", 0)]
+    {
         let env = env_with_host();
         env.write("a.out", "last week\n");
-        run_map(&env, options, "true", "1")
-            .assert_exit_code(0)
-            .assert_stderr_contains("did not write these outputs, which are as they were before: a.out");
+        let output = run_map(&env, options, "true", "1").assert_exit_code(exit_code);
+        assert_eq!(output.stderr.contains("did not write output a.out"), exit_code == 1, "{options}");
         // Rewriting the file with the same contents counts as writing it.
-        run_map(&env, options, "echo last week > a.out", "1")
-            .assert_exit_code(0)
-            .assert_stderr_excludes("did not write");
+        run_map(&env, options, "echo last week > a.out", "1").assert_exit_code(0);
     }
 }
 
 #[test]
-fn stale_files_among_outputs_are_reported() {
+fn map_leaves_the_files_of_an_earlier_batch_in_an_output_directory() {
     for options in ["-o table", "-o table/part\\*", "--sync -o table"] {
         let env = env_with_host();
-        let run_with_values =
-            |values| run_map(&env, options, "mkdir -p table; echo {} > table/part{}", values).assert_exit_code(0);
-        run_with_values("1 2 3").assert_stderr_excludes("did not write");
-        // `table/part3` is left over from the previous batch.
-        run_with_values("1 2").assert_stderr_contains("files that this batch did not write: table/part3\n");
-        run_with_values("1 2 3").assert_stderr_excludes("did not write");
-    }
-}
-
-#[test]
-fn reuse_repeats_stale_file_warnings() {
-    let env = env_with_host();
-    let old_files_warning = "files that this batch did not write: parts/old";
-    write_batch_file(&env, "", &[("split", "outputs = ['parts']", "mkdir parts; touch parts/new")]);
-    env.run_titan("batch b.toml --local").assert_exit_code(0).assert_stderr_excludes("did not write");
-    env.run_titan("batch b.toml --local --reuse")
-        .assert_exit_code(0)
-        .assert_stderr_contains("1 reused")
-        .assert_stderr_excludes("did not write");
-    env.write("parts/old", "");
-    env.run_titan("batch b.toml --local --reuse")
-        .assert_exit_code(0)
-        .assert_stderr_contains("1 reused")
-        .assert_stderr_contains(old_files_warning);
-
-    // The warnings about deleted files and unwritten outputs are repeated too.
-    for (keys, script, warning) in [
-        ("sync = true", "mv parts/old moved", "still exist locally: parts/old"),
-        ("inputs = ['parts']\noutputs = ['parts']", "true", "which are as they were before: parts"),
-    ] {
-        write_batch_file(&env, "", &[("job", keys, script)]);
-        env.run_titan("batch b.toml --local").assert_exit_code(0).assert_stderr_contains(warning);
-        for _ in 0..2 {
-            env.run_titan("batch b.toml --local --reuse")
-                .assert_exit_code(0)
-                .assert_stderr_contains("1 reused")
-                .assert_stderr_contains(warning);
+        for values in ["1 2 3", "1 2"] {
+            run_map(&env, options, "mkdir -p table; echo {} > table/part{}", values).assert_exit_code(0);
         }
+        assert_eq!(env.read_text("table/part3"), "3\n");
     }
 }
 
 #[test]
-fn jobs_outdated_by_predecessor_retry_are_reported() {
+fn jobs_outdated_by_predecessor_retry_run_again_or_fail_the_batch() {
     for is_detached in [false, true] {
         let env = TestEnv::new();
         write_shell_cluster(&env, &["alpha"], /* slots */ 2);
@@ -1174,20 +1139,19 @@ fn jobs_outdated_by_predecessor_retry_are_reported() {
                 ("wait", "", wait_script),
             ],
         );
-        let output = if is_detached {
+        if is_detached {
             env.run_titan("batch b.toml --cluster c.toml --detach").assert_exit_code(0);
             wait_for_status(&env, "only 'wait' remains", |status| status["tasks"]["completed"] == 4);
             env.run_sh("touch fixed; $titan retry b").assert_exit_code(0);
             env.run_sh("touch retried; $titan attach")
+                .assert_exit_code(1)
+                .assert_stderr_contains("ran again: merge, report\n")
+                .assert_stderr_contains("titan batch --cluster c.toml --force merge b.toml");
+            env.run_titan("batch --cluster c.toml --force merge b.toml").assert_exit_code(0);
         } else {
             env.run_titan("batch b.toml --cluster c.toml").assert_exit_code(1).assert_stderr_excludes("outdated");
-            env.run_sh("touch fixed; $titan resume --retry-failed")
-        };
-        output
-            .assert_exit_code(0)
-            .assert_stderr_contains("may be outdated: merge, report\n")
-            .assert_stderr_contains("titan batch --cluster c.toml --only merge b.toml;");
-        env.run_titan("batch --only merge b.toml").assert_exit_code(0).assert_stderr_excludes("outdated");
+            env.run_sh("touch fixed; $titan resume --retry-failed").assert_exit_code(0);
+        }
         assert_eq!(env.read_text("all"), "1\n2\n");
     }
 }
@@ -1285,7 +1249,7 @@ fn successor_does_not_overwrite_locally_open_output() {
     // otherwise.
     rustix::fs::fcntl_lock(&file, rustix::fs::FlockOperation::LockExclusive).unwrap();
     env.write("go", "");
-    process.wait().assert_exit_code(0).assert_stderr_contains("data was edited locally");
+    process.wait().assert_exit_code(1).assert_stderr_contains("data was edited locally");
     assert_eq!(env.read_text("data"), "raw\n");
 }
 
@@ -1302,7 +1266,7 @@ fn successor_does_not_receive_stale_wal_with_new_database() {
     );
     env.run_sh("$titan batch b.toml --cluster c.toml --detach && $titan attach")
         .assert_exit_code(0)
-        .assert_stderr_contains("removed the old journals");
+        .assert_stderr_contains("made obsolete: a.db-wal");
     assert_eq!(env.read_text("seen"), "a.db\n");
 }
 
@@ -1386,11 +1350,11 @@ fn inherited_cache_files_behave_like_regular_files() {
 }
 
 #[test]
-fn conflict_in_cache_is_reported() {
+fn conflict_in_cache_fails_the_successor() {
     let detached_args = "--cluster c.toml --detach >&2 && $titan attach";
     // The two tasks of `a` write either separate files or the same file in the cache.
-    for (file, run_args, expected_stdout, warning_count) in
-        [("log{n}", "", "1\n2\n", 0), ("log", "", "1\n", 1), ("log", detached_args, "1\n", 1)]
+    for (file, run_args, expected_stdout, error_count) in
+        [("log{n}", "", "1\n2\n", 0), ("log", "", "", 1), ("log", detached_args, "", 1)]
     {
         let env = env_with_host();
         let script = format!("mkdir target; touch target/CACHEDIR.TAG; echo {{n}} >> target/{file}");
@@ -1399,8 +1363,8 @@ fn conflict_in_cache_is_reported() {
             "sync = true",
             &[("a", "array = { n = [1, 2] }", &script), ("b", "after = ['a']", "cat target/log*")],
         );
-        let output = env.run_sh(&format!("$titan batch b.toml {run_args}")).assert_exit_code(0);
-        output.assert_stderr_count(warning_count, "in these directories: target\n");
+        let output = env.run_sh(&format!("$titan batch b.toml {run_args}")).assert_exit_code(error_count);
+        assert_eq!(output.stderr.contains("have changed 'target/log' independently"), error_count == 1);
         assert_eq!(output.stdout_text(), expected_stdout);
         assert_eq!(env.run_sh("$titan fetch b >&2; cat */target/log*").stdout_text(), "1\n2\n");
     }
@@ -1443,24 +1407,22 @@ fn untransferable_cache_is_reported_and_omitted_entirely() {
 }
 
 #[test]
-fn warns_if_successor_receives_local_edit_of_large_output() {
-    // Titan stores a copy of a small output for successors. It does not for a large one, so job `b` gets the edited
-    // file.
-    for (size_kib, expected_contents, warning_count) in [(1, "", 0), (33 << 10, "edit\n", 1)] {
+fn successor_does_not_receive_local_edit_of_output() {
+    // Titan stores a copy of a small output for successors. It does not for a large one.
+    for (size_kib, exit_code) in [(1, 0), (33 << 10, 1)] {
         let env = env_with_host();
         write_batch_file(
             &env,
             "sync = true",
             &[
                 ("a", "", &format!("dd of=data bs=1024 seek={size_kib}")),
-                ("user", "after = ['a']\nsync = false", "echo edit > $P/data"),
-                ("b", "after = ['user']", "grep edit data > seen; true"),
+                ("user", "after = ['a']", "echo edit > $P/data"),
+                ("b", "after = ['user']", "! grep edit data"),
             ],
         );
-        env.run_titan("batch b.toml")
-            .assert_exit_code(0)
-            .assert_stderr_count(warning_count, "got your edits of these outputs: data\n");
-        assert_eq!(env.read_text("seen"), expected_contents);
+        let output = env.run_titan("batch b.toml").assert_exit_code(exit_code);
+        assert_eq!(output.stderr.contains("--inputs new"), exit_code == 1);
+        assert_eq!(output.stdout_text(), "");
     }
 }
 
@@ -1529,7 +1491,9 @@ fn local_mmap_edit_on_tmpfs_is_not_overwritten() {
             let output = env.run_sh(&format!(
                 "cd {project_dir}; rm -f t.*; $titan map {host_option} {options} -s '{script}' ::: t"
             ));
-            output.assert_exit_code(0).assert_stderr_count(usize::from(task_command == "echo"), "t was edited locally");
+            output
+                .assert_exit_code(i32::from(task_command == "echo"))
+                .assert_stderr_count(usize::from(task_command == "echo"), "t was edited locally");
             assert_eq!(
                 &fs::read(tmpfs_dir.path().join("t")).unwrap()[..2],
                 b"Xa",

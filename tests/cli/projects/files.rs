@@ -199,11 +199,13 @@ fn modifying_input_does_not_affect_original() {
 }
 
 #[test]
-fn input_dir_with_escaping_symlink_is_rejected() {
+fn input_dir_with_escaping_symlink_is_rejected_unless_it_dangles() {
     let env = env_with_input_files();
     symlink("../../secret", env.path("in/out")).unwrap();
+    env.run_sh("$titan map -i in test -L ::: in/out").assert_exit_code(0);
+    env.write("../secret", "");
     let output = env.run_sh("$titan map -n0 -i in ls ::: 1").assert_exit_code(1);
-    output.assert_stderr_contains("input 'in/out' is a symlink to '../../secret', which is outside the uploaded files");
+    output.assert_stderr_contains("input 'in/out' is a symlink to '../../secret'");
 }
 
 #[test]

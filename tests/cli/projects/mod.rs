@@ -14,6 +14,8 @@ mod file_oracle;
 #[cfg(target_os = "linux")]
 mod kept_files;
 #[cfg(target_os = "linux")]
+mod local_run;
+#[cfg(target_os = "linux")]
 mod locality;
 #[cfg(target_os = "linux")]
 mod result_storage;

@@ -265,7 +265,7 @@ fn graph_of_jobs_follows_the_batch() {
     let env = TestEnv::new();
     let script = env.write("block.sh", env.blocking_script());
     let job = |name: &str, after: &str, shell: &str| {
-        format!("[[job]]\nname = '{name}'\nafter = [{after}]\nshell = '{shell}'\n")
+        format!("[[job]]\nname = '{name}'\nafter = [{after}]\nreuse = true\nshell = '{shell}'\n")
     };
     let blocks = format!("sh {}", script.display());
     env.write(

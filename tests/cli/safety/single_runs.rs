@@ -222,8 +222,8 @@ fn reuse_does_not_skip_tasks_that_may_pass_data_through_a_service() {
     let env = TestEnv::new();
     let run = |service_keys: &str, report_script: &str| {
         let jobs = format!(
-            "[[job]]\nname = 'load'\nafter = ['db']\nshell = 'echo load'\n\
-             [[job]]\nname = 'report'\nafter = ['load', 'db']\nshell = '{report_script}'\n"
+            "[[job]]\nname = 'load'\nreuse = true\nafter = ['db']\nshell = 'echo load'\n\
+             [[job]]\nname = 'report'\nreuse = true\nafter = ['load', 'db']\nshell = '{report_script}'\n"
         );
         write_batch_file(&env, &format!("{IDLE_SERVICE}{service_keys}\n{jobs}"));
         env.run_titan("batch --reuse b.toml").assert_exit_code(0)

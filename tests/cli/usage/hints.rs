@@ -192,8 +192,7 @@ fn outdated_job_is_rerun_on_same_hosts_from_any_directory() {
     );
     let resume_command = run(&env, "batch", "--cluster c.toml 'my jobs.toml'").assert_exit_code(1).hint("titan resume");
     env.write("fixed", "");
-    let rerun_command = run_elsewhere(&env, &resume_command).assert_exit_code(0).hint("titan batch");
-    run_elsewhere(&env, &rerun_command).assert_exit_code(0);
+    run_elsewhere(&env, &resume_command).assert_exit_code(0);
     assert_eq!(env.read_text("merged"), "alpha\nalpha\n");
     assert!(!env.batches_dir().exists());
 }

@@ -178,10 +178,9 @@ fn check_gives_the_notices_of_a_run() {
     let env = TestEnv::new();
     env.write(".gitignore", "data/");
     env.write("data/a", "");
-    env.write("state", "");
-    env.write("b.toml", "[[job]]\nname = 'a'\nshell = 'echo $RANDOM'\nsync = true\ncheckpoint = 'state'");
+    env.write("b.toml", "[[job]]\nname = 'a'\nshell = 'echo $RANDOM'\nsync = true");
     let check = env.run_titan("batch --check b.toml").assert_exit_code(0);
-    check.assert_stderr_contains("$RANDOM").assert_stderr_contains("arrive empty").assert_stderr_contains("checkpoint");
+    check.assert_stderr_contains("$RANDOM").assert_stderr_contains("arrive empty");
     assert!(env.home_files().is_empty(), "the check has stored something");
     let notices = |output: &ProcessOutput| -> Vec<String> {
         output.stderr.lines().take_while(|line| line.starts_with("titan: ")).map(str::to_owned).collect()

@@ -1,6 +1,7 @@
 //! Finds a task's declared outputs in its task directory.
 
 use std::collections::BTreeSet;
+use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
@@ -17,6 +18,15 @@ use super::materialize::is_within;
 pub(crate) enum OutputError {
     #[error("the task did not create output {pattern}")]
     Missing { pattern: PathBuf },
+    #[error(
+        "the task did not write output {pattern}; if it may stay unchanged, declare it as an input too, an optional one \
+         if it may be absent"
+    )]
+    Unchanged { pattern: PathBuf },
+    #[error("output {path} was still open when the persistent worker reported success; close it before the status")]
+    OpenInWorker { path: PathBuf },
+    #[error("a background process was still writing output {path}, and was killed; end the script with 'wait'")]
+    OpenInLeftover { path: PathBuf },
     #[error(
         "output {pattern} belongs to the persistent worker, which wrote it before this task; write it after reading the task's line"
     )]
@@ -100,6 +110,34 @@ pub(crate) fn find_outputs(
         all_outputs.skipped.extend(skipped);
     }
     Ok(all_outputs)
+}
+
+/// Fails if an output has only files that the task received, and the task has written none of them. Does not check the
+/// outputs whose index `may_stay` selects.
+pub(crate) fn require_written(
+    outputs: &[OutputPattern],
+    paths: &BTreeSet<Vec<u8>>,
+    may_stay: impl Fn(u32) -> bool,
+    is_unwritten_file: impl Fn(&[u8]) -> bool,
+    is_written: impl Fn(&[u8]) -> bool,
+) -> Result<(), OutputError> {
+    for (_, output) in (0..).zip(outputs).filter(|(index, _)| !may_stay(*index)) {
+        let prefix = output.literal_prefix();
+        let candidates = paths.range(prefix.to_vec()..).take_while(|path| path.starts_with(prefix));
+        let mut matches = candidates.filter(|path| output.covers(path));
+        // A file such as `.gitkeep` in a directory cannot be mistaken for a result.
+        let is_marker = |path: &[u8]| !output.matches(path) && as_path(path).file_name().is_some_and(is_dot_name);
+        if !matches.clone().any(|path| is_written(path))
+            && matches.any(|path| is_unwritten_file(path) && !is_marker(path))
+        {
+            return Err(OutputError::Unchanged { pattern: as_path(&display_name(output)).to_owned() });
+        }
+    }
+    Ok(())
+}
+
+fn is_dot_name(name: &OsStr) -> bool {
+    name.as_encoded_bytes().starts_with(b".")
 }
 
 /// Returns the pattern as it is shown in error messages. A glob without wildcards is unescaped.

@@ -19,8 +19,8 @@ use titan_fs::{as_path, cache};
 use titan_platform::errors::is_disk_full;
 use titan_platform::fs::copy;
 use titan_platform::timestamps;
-use titan_proto::files::{BlobId, ContentSource, FileEntry, FileEntryKind, is_safe_symlink, parent_dirs};
-use titan_proto::message::AttemptOutcome;
+use titan_proto::files::{BlobId, ContentSource, FileEntry, FileEntryKind, is_safe_symlink, outside, parent_dirs};
+use titan_proto::message::{AttemptOutcome, FailureCause};
 
 /// An error creating an entry in a task directory.
 #[derive(Debug)]
@@ -29,6 +29,8 @@ pub(crate) enum MaterializeError {
     OriginalMissing { original: PathBuf },
     /// The content of an input does not match its hash.
     HashMismatch { path: Vec<u8> },
+    /// The host lacks the target of a symlink, which the user's machine has.
+    MissingTarget { path: Vec<u8>, target: Vec<u8>, is_synced: bool },
     /// An I/O error at `path`. An empty path refers to the task directory itself.
     Io { path: Vec<u8>, error: io::Error },
 }
@@ -58,6 +60,16 @@ impl MaterializeError {
                 "input '{}' was modified after Titan had read it",
                 as_path(&path).display()
             )),
+            Self::MissingTarget { path, target, is_synced } => {
+                let path = outside::to_local_path(&path);
+                let (link, target) = (as_path(&path).display(), as_path(&target).display());
+                let alternative = if is_synced { ", or leave the link out with --exclude (exclude)" } else { "" };
+                let reason = format!(
+                    "{link} is a symlink to {target}, which {host_name} does not have; send the target with \
+                     --base {link} (shared_inputs in a batch file){alternative}"
+                );
+                AttemptOutcome::Failed { reason: reason.into(), cause: FailureCause::HostUnsuitable, result: None }
+            }
             Self::Io { path, error } if path.is_empty() => AttemptOutcome::host_degraded(format!(
                 "cannot create a scratch directory on {host_name}: {error}{hint}"
             )),

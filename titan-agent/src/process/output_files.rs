@@ -9,20 +9,23 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 
 use titan_blobs::archive;
+use titan_blobs::database::{database_of_log, is_database};
 use titan_fs::{as_path, cache};
 use titan_proto::capture::CaptureChannel;
+use titan_proto::command::CommandTask;
 use titan_proto::files::{
     CACHE_REQUEST_PATH, ContentSource, FileEntry, FileEntryKind, OutputPattern, is_in_git_dir, outside, parent_dirs,
 };
 
 use super::attempt::CommandAttempt;
 use super::task_dir::TaskDirectory;
+use super::tree::TaskProcessTree;
 use crate::attempt_events::AttemptEvent;
 use crate::files::build_caches::{self, BuildCacheChanges};
 use crate::files::changes::{ChangeRole, FileChange, is_disposable};
 use crate::files::collect::{self, OutputError, OutputPaths};
 use crate::files::retained;
-use crate::files::workspace::TaskWorkspace;
+use crate::files::workspace::{OpenPaths, TaskWorkspace};
 use crate::results::OutputFileExtent;
 
 /// If the agent has to store a result, it copies smaller files instead of referring to them.
@@ -62,10 +65,26 @@ pub(super) fn send(
         })
         .map_err(SendOutputsError::Failed)?
     };
+    let find_write =
+        |path: &[u8]| changes.find_write(path).or_else(|| changes.find_write(&workspace.resolve_parent(path)));
+    if !sends_all_changes {
+        let CommandTask { optional_outputs, updated_outputs, .. } = &attempt.command;
+        let may_stay = |index| optional_outputs.contains(&index) || updated_outputs.contains(&index);
+        let is_file = |path: &[u8]| !workspace.path.join(as_path(path)).is_dir();
+        let is_written = |path: &[u8]| find_write(path).is_some() || workspace.is_from_inherited_cache(path);
+        collect::require_written(outputs, &output_paths, may_stay, is_file, is_written)
+            .map_err(SendOutputsError::Failed)?;
+    }
+    // A database that a worker holds open is complete together with its log.
+    let is_database_file =
+        |path: &[u8]| is_database(&workspace.path.join(as_path(database_of_log(path).unwrap_or(path))));
+    let is_incomplete = |path: &&Vec<u8>| open_paths.is_writable(path) && !is_database_file(path.trim_suffix(b"-shm"));
+    if let Some(path) = output_paths.iter().find(is_incomplete) {
+        return Err(SendOutputsError::Failed(OutputError::OpenInWorker { path: as_path(path).to_owned() }));
+    }
     for warning in skip_warnings {
         attempt.warn(warning.to_string());
     }
-    let open_output = output_paths.iter().find(|relative_path| open_paths.is_writable(relative_path)).cloned();
     // The manager adds a reserved input path to request build caches, such as `target/`, for use by dependent tasks.
     let mut sendable_caches = if attempt.inputs.task_inputs.iter().any(|input| input.path == CACHE_REQUEST_PATH) {
         build_caches::select_sendable(&workspace.path, changes, &attempt.host.sent_build_cache_bytes, |message| {
@@ -115,9 +134,7 @@ pub(super) fn send(
             archive::pack_annotation(&input.clone().into_removal(), &mut write_record)?;
         }
         for relative_path in &output_paths {
-            let change = changes
-                .find_write(relative_path)
-                .or_else(|| changes.find_write(&workspace.resolve_parent(relative_path)));
+            let change = find_write(relative_path);
             // A build cache that a dependency wrote is not in the user's project, so its files count as new.
             let is_from_cache = change.is_none() && workspace.is_from_inherited_cache(relative_path);
             let is_new_or_modified = change.is_some() || is_from_cache;
@@ -176,8 +193,31 @@ pub(super) fn send(
         }
     }
     task_dir.sent_paths = sent_paths;
-    task_dir.warn_about_outputs(open_output.as_deref(), withheld_output.as_deref());
+    if let Some(path) = withheld_output {
+        attempt.warn(format!(
+            "{} is neither downloaded nor passed on, because a persistent worker wrote or opened it at its start; \
+             to make it an output, do that in each task",
+            as_path(&path).display()
+        ));
+    }
     Ok(())
+}
+
+/// Fails if one of the processes that outlive a task has a declared output open for writing.
+pub(super) fn check_leftovers(
+    attempt: &CommandAttempt,
+    task_dir: &TaskDirectory,
+    leftovers: &TaskProcessTree,
+) -> Result<(), OutputError> {
+    let outputs = &attempt.command.outputs;
+    if outputs.is_empty() || *outputs == [OutputPattern::everything()] {
+        return Ok(());
+    }
+    let open_paths = OpenPaths::new(&task_dir.workspace, &leftovers.processes.open_files()?);
+    match open_paths.writable().filter(|path| outputs.iter().any(|output| output.covers(path))).min() {
+        Some(path) => Err(OutputError::OpenInLeftover { path: as_path(path).to_owned() }),
+        None => Ok(()),
+    }
 }
 
 /// Sends the files that were retained with [`Retention::UntilSent`], and deletes them. The manager stores them for

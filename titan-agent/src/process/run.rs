@@ -222,6 +222,7 @@ impl RunningCommand {
         let have_all_exited = self.wait_for_leftovers(attempt, stop_pipe, termination.is_none());
         // An attempt whose stdout or stderr is truncated must not count as completed, even if the process succeeded.
         let are_pipes_drained = self.drain_pipes(attempt, stop_pipe);
+        let mut unfinished_output = None;
         // Terminate leftover processes before reaping the root, because reaping allows its PID and process group ID to
         // be reused.
         if !have_all_exited {
@@ -232,6 +233,9 @@ impl RunningCommand {
                     AttemptEvent::Notice(ToManager::LeftoverProcesses { task: attempt.task, program_names }),
                     true,
                 );
+            }
+            if let (None, Some(task_dir)) = (&termination, task_dir) {
+                unfinished_output = output_files::check_leftovers(attempt, task_dir, &self.process.tree).err();
             }
             self.process.tree.terminate_leftovers(Duration::from_millis(attempt.job.spec.kill_after_ms));
         }
@@ -249,6 +253,10 @@ impl RunningCommand {
                     }
                 }
             }
+        }
+        // The exit code of a task that has failed is the better explanation.
+        if termination.is_none() && exit_info.is_some_and(|exit_info| exit_info.status.success()) {
+            termination = unfinished_output.map(|error| TerminationReason::IoFailed(error.into()));
         }
         Some(TaskEnd { wall_time, termination, exit_info, are_pipes_drained, is_worker_running: false })
     }

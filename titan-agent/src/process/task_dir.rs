@@ -18,7 +18,7 @@ use std::time::Instant;
 
 use titan_fs::{as_path, cache};
 use titan_proto::command::ProjectId;
-use titan_proto::files::{FileEntry, FileEntryKind, OutputPattern, parent_dirs};
+use titan_proto::files::{FileEntry, FileEntryKind, OutputPattern, is_safe_symlink, parent_dirs};
 use titan_proto::message::{AttemptOutcome, RetainedFiles, ToManager};
 
 use super::attempt::CommandAttempt;
@@ -56,7 +56,6 @@ pub(super) struct TaskDirectory {
     open_paths: OpenPaths,
     /// What a persistent worker wrote to `..` at its start.
     start_parent_entries: Vec<PathBuf>,
-    has_warned_of_open_output: bool,
     /// When the directory last had no files of a task.
     cleaned_at: Instant,
     /// Whether adding an attempt's inputs to an idle worker's directory has failed.
@@ -168,7 +167,6 @@ impl TaskDirectory {
                         changes: None,
                         open_paths: OpenPaths::default(),
                         start_parent_entries: Vec::new(),
-                        has_warned_of_open_output: false,
                         cleaned_at: Instant::now(),
                         has_incomplete_inputs: false,
                         sent_paths: BTreeSet::new(),
@@ -400,6 +398,7 @@ fn populate_workspace(
         None => TaskWorkspace::create(scratch_dir.join(format!("new-{}", attempt.id))).map_err(&to_dir_error)?,
     };
     let result = add_inputs(attempt, &mut workspace, &scratch::start_marker_path(scratch_dir, &path));
+    let result = result.and_then(|()| require_link_targets(attempt, &workspace.path));
     match result.and_then(|()| workspace.rename(path).map_err(to_dir_error)) {
         Ok(()) => Ok(workspace),
         Err(error) => {
@@ -407,6 +406,23 @@ fn populate_workspace(
             Err(error)
         }
     }
+}
+
+/// Fails if a shared symlink leads to a file outside the task directory that the user's machine has, and this host lacks.
+fn require_link_targets(attempt: &CommandAttempt, task_dir: &Path) -> Result<(), MaterializeError> {
+    for FileEntry { path, kind, .. } in attempt.inputs.shared_inputs.iter().flat_map(|inputs| inputs.iter()) {
+        let FileEntryKind::Symlink { target } = kind else { continue };
+        if is_safe_symlink(path, target) || attempt.command.dangling_links.binary_search(path).is_ok() {
+            continue;
+        }
+        // One of the task's own inputs may have replaced the symlink.
+        let link = task_dir.join(as_path(path));
+        if link.read_link().is_ok_and(|current| current == as_path(target)) && !link.exists() {
+            let is_synced = attempt.job.spec.project.is_some();
+            return Err(MaterializeError::MissingTarget { path: path.clone(), target: target.clone(), is_synced });
+        }
+    }
+    Ok(())
 }
 
 /// Returns the directories that must exist for the attempt's outputs and its checkpoint.

@@ -51,6 +51,9 @@ impl FinalReport<'_> {
             for warning in delivery.files.warnings(&self.presenter.format_command("fetch")) {
                 progress.print_info(&format!("titan: {warning}"));
             }
+            for error in delivery.files.errors() {
+                progress.print_always(&format!("error: {error}"));
+            }
         }
         progress.finish();
     }
@@ -85,8 +88,9 @@ impl FinalReport<'_> {
             _ if batch.is_embedded() => {}
             BatchOutcome::Completed if has_no_tasks => progress.print_info("titan: nothing to do"),
             // A successful `titan map` prints only the output of its tasks.
-            BatchOutcome::Completed if batch.kind == BatchKind::Command => {}
+            BatchOutcome::Completed | BatchOutcome::WrongResults if batch.kind == BatchKind::Command => {}
             BatchOutcome::Completed
+            | BatchOutcome::WrongResults
             | BatchOutcome::TasksFailed
             | BatchOutcome::Cancelled
             | BatchOutcome::InvalidValues => {

@@ -151,6 +151,14 @@ fn path_hint(batch: &Batch, job: &Job, example: &FailureExample) -> Option<Strin
         !matches.is_empty() && !matches.iter().any(|path| uploaded_paths.contains(&path[..]))
     };
     if let Some(path) = normalized_candidates().find(is_not_uploaded) {
+        let is_old = |path: &Vec<u8>| batch.old_outputs().get(path).is_some();
+        if job.sync.is_some() && local_matches(&batch.root, path).iter().any(is_old) {
+            return Some(format!(
+                "'{}' is left from an earlier run, so tasks do not get it: add its job to 'after', or set \
+                 accumulate = true, and start a new batch",
+                printable(path)
+            ));
+        }
         // The task got all that these jobs have produced in this run, so the local files are from another one.
         let producers =
             OutputCatalog::new(&batch.jobs, &batch.root).producers(local_matches(&batch.root, path).first()?);

@@ -1,5 +1,7 @@
 //! Paths and globs that select files: on the user's machine, and among the outputs in a task directory.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
@@ -153,6 +155,39 @@ impl OutputPattern {
 
 fn literal_prefix(text: &[u8], is_glob: bool) -> &[u8] {
     text.split(|byte| is_glob && b"*?[{!\\".contains(byte)).next().unwrap_or_default()
+}
+
+/// The paths and globs of many outputs, indexed so that a path is compared with few of them.
+#[derive(Debug, Default)]
+pub struct PatternSet {
+    /// By their literal prefixes.
+    patterns: BTreeMap<Vec<u8>, BTreeSet<LocalPattern>>,
+    prefix_lens: BTreeSet<usize>,
+}
+
+impl PatternSet {
+    /// Returns `true` if the set has no pattern.
+    pub fn is_empty(&self) -> bool {
+        self.patterns.is_empty()
+    }
+
+    /// Returns `true` if one of the patterns [covers](LocalPattern::covers_output) `path`.
+    pub fn covers(&self, path: &[u8]) -> bool {
+        let candidates = self.prefix_lens.range(..=path.len()).filter_map(|len| self.patterns.get(&path[..*len]));
+        candidates.flatten().any(|pattern| pattern.covers_output(path))
+    }
+}
+
+impl FromIterator<LocalPattern> for PatternSet {
+    fn from_iter<I: IntoIterator<Item = LocalPattern>>(patterns: I) -> Self {
+        let mut set = Self::default();
+        for pattern in patterns {
+            let prefix = pattern.literal_prefix().to_vec();
+            set.prefix_lens.insert(prefix.len());
+            set.patterns.entry(prefix).or_default().insert(pattern);
+        }
+        set
+    }
 }
 
 /// Returns true if a glob matches all of `path`. The glob may have classes such as `[[:digit:]]`.

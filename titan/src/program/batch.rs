@@ -213,10 +213,14 @@ impl Batch {
 
     /// Returns the collected warnings, followed by the warnings about the tasks' files.
     ///
-    /// `is_idle` means that no task is running or waiting to run. Only then are stale output files (ones that predate
-    /// the batch) reported, because until then a task may still replace them.
+    /// `is_idle` means that no task is running or waiting to run. Only then are the deleted files reported that still
+    /// exist locally.
     pub(super) fn all_warnings(&self, is_idle: bool) -> Result<Vec<String>, Error> {
         Ok([self.warnings.to_vec(), self.handle.file_warnings(is_idle)?].concat())
+    }
+
+    pub(super) fn check_results(&self) -> Result<(), Error> {
+        self.handle.check_results()
     }
 
     /// Downloads the files that tasks have left on the hosts, and returns one local directory per attempt.

@@ -104,7 +104,7 @@ impl Iterator for Run {
 
     /// Blocks until the next task finishes.
     ///
-    /// If no usable host remains or a local write fails, the error is returned as the last item.
+    /// If no usable host remains, a local write fails or outputs conflict, the error is returned as the last item.
     fn next(&mut self) -> Option<Self::Item> {
         if let Ok(task) = self.active.as_ref()?.task_receiver.recv() {
             return Some(Ok(task));

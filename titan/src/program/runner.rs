@@ -90,6 +90,7 @@ impl BatchRunner {
         host_tracker: &HostTracker,
         shutdown_receiver: ShutdownReceiver,
     ) -> RunResult {
+        let handle = self.open_batch.handle.clone();
         let batch_run = self.open_batch.prepare()?;
         host_tracker.reset(batch_run.prepared.host_names());
         let mut presenter = SilentPresenter {
@@ -104,6 +105,7 @@ impl BatchRunner {
             (BatchOutcome::NoWorkers, _) => Err(LifecycleError::NoWorkers(host_tracker.describe_errors())),
             // The engine could not read the input values from which it creates tasks.
             (_, Some(input_error)) => Err(Error::usage(input_error).into()),
+            (BatchOutcome::WrongResults, None) => handle.check_results().map(|()| Vec::new()).map_err(Into::into),
             (_, None) => run_report.output_files.map_err(LifecycleError::Write),
         }
     }

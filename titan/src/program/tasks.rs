@@ -9,7 +9,7 @@ use titan_config::values::combine::{ValueRow, ValueRows};
 use titan_engine::run::EngineOptions;
 use titan_engine::sinks::ResultReporter;
 use titan_engine::sinks::record::TaskRecord;
-use titan_spec::batch::Batch as BatchDefinition;
+use titan_spec::batch::{Batch as BatchDefinition, Job};
 use titan_store::shutdown::ShutdownReason;
 use titan_store::spool::Spool;
 
@@ -24,7 +24,7 @@ const MAX_BUFFERED_RESULTS: usize = 64;
 /// An iterator over the results of a running [`Command`](crate::Command), in the order in which tasks finish.
 ///
 /// The iterator returns `None` when no unfinished task remains. Dropping it cancels all unfinished tasks and blocks
-/// until they have stopped.
+/// until they have stopped. It also removes the local files that tasks have deleted.
 #[derive(Debug)]
 pub struct Tasks {
     batch: Batch,
@@ -39,6 +39,8 @@ pub struct Tasks {
     /// Whether the batch has started to cancel its tasks because it is stopping. If so, the iterator must wait for the
     /// `BatchExited` event, which has the reason.
     is_stopping: bool,
+    /// Whether tasks download files, and the iterator has not reported a conflict between them yet.
+    may_conflict: bool,
 }
 
 /// An event that the batch thread sends to [`Tasks`].
@@ -58,6 +60,7 @@ impl Tasks {
         batch_dir: Option<&Path>,
         initial_values: Box<dyn Iterator<Item = ValueRow> + Send>,
     ) -> Result<Self, Error> {
+        let may_conflict = batch.jobs.iter().any(Job::has_output_files);
         let (event_sender, events) = mpsc::sync_channel(MAX_BUFFERED_RESULTS);
         let (value_sender, added_values) = mpsc::channel();
         let consumed_sender = event_sender.clone();
@@ -84,6 +87,7 @@ impl Tasks {
             pending_count: 0,
             has_more_initial_values: true,
             is_stopping: false,
+            may_conflict,
         })
     }
 
@@ -109,12 +113,9 @@ impl Tasks {
 
     /// Returns the warnings that `titan map` would print for the results so far.
     ///
-    /// They cover conflicting writes to a file, outputs that were not written, files that were not downloaded, and
+    /// They cover conflicting writes to a file, files that were not downloaded, and
     /// problems with hosts or the Python environment. Tasks are numbered from 1 in submission order. The text is meant
     /// for people, and may change between versions.
-    ///
-    /// Stale files, which match a declared output but predate the batch, are reported only after the iterator has
-    /// returned all results.
     ///
     /// # Errors
     /// Fails if the batch directory cannot be read.
@@ -131,6 +132,7 @@ impl Iterator for Tasks {
     ///
     /// # Errors
     /// Fails if the batch cannot continue: no usable host remains, or results cannot be stored on the local machine.
+    /// Also fails once after the last result if outputs conflict, as `titan map` would.
     fn next(&mut self) -> Option<Self::Item> {
         while self.pending_count > 0 || self.has_more_initial_values || self.is_stopping {
             match self.events.recv().ok()? {
@@ -150,6 +152,12 @@ impl Iterator for Tasks {
                     return result.err().map(|error| Err(error.into()));
                 }
             }
+        }
+        if self.may_conflict
+            && let Err(error) = self.batch.check_results()
+        {
+            self.may_conflict = false;
+            return Some(Err(error));
         }
         None
     }

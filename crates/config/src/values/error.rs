@@ -45,6 +45,9 @@ pub enum ValuesError {
     TooManyValues,
     #[error("linked input sources must have the same number of values, but one has {0} and another has {1}")]
     UnequalLengths(usize, usize),
+    /// The values are valid, but their task would not run as meant.
+    #[error("{0}")]
+    Rejected(String),
 }
 
 impl Diagnostic for ValuesError {}

@@ -428,6 +428,9 @@ impl PreparedHandover {
         recovered.prepare_resume(true);
         let mut inputs = inputs::for_unfinished_tasks(&batch, &mut recovered);
         drop(recovered);
+        if let Some(error) = inputs.symlink_error.take() {
+            return Err(error.into());
+        }
         // Add the shared inputs of which the batch directory has no copy. Skip those that have been deleted: a missing
         // file fails only the tasks whose host does not have the file yet.
         inputs.files.extend(

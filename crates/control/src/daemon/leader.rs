@@ -139,13 +139,16 @@ async fn run_as_leader(
         let command_and_guard =
             recovered.batch.output.on_finish.take().map(|command| (command, daemon.active_downloads.subscribe()));
         let batch_name = recovered.batch.name.clone();
-        let FinishedRun { completion, totals, tally, naming } =
+        let FinishedRun { completion, has_lost_results, totals, tally, naming } =
             run_manager(daemon, leadership, recovered, requests).await?;
         // A client asks for the logs as soon as it sees the batch finish, so publish their last lines before that.
         if let Some(context) = &mut *lock(&daemon.leader_context) {
             context.progress.get_or_insert_default().logs = service_logs::read_tails(work_dir);
         }
-        let outcome = BatchOutcome::from_completion(completion);
+        let outcome = match BatchOutcome::from_completion(completion) {
+            BatchOutcome::Completed if has_lost_results => BatchOutcome::WrongResults,
+            outcome => outcome,
+        };
         if let Some((command, download_guard)) = command_and_guard {
             let summary = RunSummary {
                 batch_id: &daemon.membership()?.batch_id,
@@ -200,6 +203,7 @@ async fn run_as_leader(
 /// What the summary of a finished batch is made from.
 struct FinishedRun {
     completion: BatchCompletion,
+    has_lost_results: bool,
     totals: BatchTotals,
     tally: BatchTally,
     naming: Arc<TaskNaming>,
@@ -213,6 +217,7 @@ async fn run_manager(
 ) -> io::Result<FinishedRun> {
     let transport = Arc::new(DaemonTransport::new(daemon, leadership.clone(), &batch.cluster));
     let TaskCounts { total, completed, failed, .. } = state.counts();
+    let had_lost_results = state.warnings.lost_results.is_some();
     // A usage error would recur on every replica, so finish the batch instead of resigning. The user can then download
     // the results and resume the batch locally.
     let handle_error = |error: Error| match error.kind {
@@ -221,6 +226,7 @@ async fn run_manager(
             let cancelled = total.saturating_sub(completed + failed);
             Ok(FinishedRun {
                 completion: BatchCompletion { reason: FinishReason::NoWorkers, completed, failed, cancelled },
+                has_lost_results: false,
                 totals: BatchTotals::default(),
                 tally: BatchTally::new(batch.cluster.names().map(str::to_owned)),
                 naming: Arc::default(),
@@ -260,9 +266,13 @@ async fn run_manager(
     };
     match (report.write_error, report.completion) {
         (Some(error), _) => Err(error),
-        (None, Some(completion)) => {
-            Ok(FinishedRun { completion, totals: report.totals, tally: publisher.tally, naming: publisher.naming })
-        }
+        (None, Some(completion)) => Ok(FinishedRun {
+            completion,
+            has_lost_results: had_lost_results || report.lost_results.is_some(),
+            totals: report.totals,
+            tally: publisher.tally,
+            naming: publisher.naming,
+        }),
         (None, None) => Err(io::Error::other("the manager stopped without a result")),
     }
 }

@@ -6,7 +6,7 @@ use std::io;
 use titan_config::text::truncate_chars;
 use titan_launch::LaunchErrorKind;
 use titan_manager::journal::{HostTraffic, TimelineEvent};
-use titan_manager::{ManagerEvent, WorkerId};
+use titan_manager::{HostId, ManagerEvent, WorkerId};
 use titan_platform::fd_limit;
 use titan_proto::id::AttemptId;
 use titan_proto::message::{MAX_REASON_CHARS, ToManager};
@@ -157,6 +157,9 @@ impl BatchDriver<'_> {
                         (ToManager::Warning { text }, Some(&mut WorkerHandle { host, .. })) => {
                             self.warn(TimelineEvent::Warning { host, text: truncate_chars(&text, MAX_REASON_CHARS) });
                         }
+                        (ToManager::ResultsLost { text }, Some(&mut WorkerHandle { host, .. })) => {
+                            self.record_lost_results(host, &text);
+                        }
                         (ToManager::Checkpoint { task, .. }, _) => self.notify(&Notification::CheckpointSaved { task }),
                         (message, _) => self.handle_event_at(now, ManagerEvent::Message { worker, message }),
                     }
@@ -230,6 +233,13 @@ impl BatchDriver<'_> {
             }
             self.record_timeline_events(vec![warning]);
         }
+    }
+
+    /// Makes the batch fail at its end.
+    pub(super) fn record_lost_results(&mut self, host: HostId, text: &str) {
+        let text = truncate_chars(text, MAX_REASON_CHARS);
+        self.core.report.lost_results.get_or_insert((host, text.clone()));
+        self.warn(TimelineEvent::ResultsLost { host, text });
     }
 
     fn on_store_failed(&mut self, attempt: AttemptId, error: io::Error) {

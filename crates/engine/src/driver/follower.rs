@@ -194,6 +194,9 @@ impl<'a> JournalFollower<'a> {
                 JournalEntry::Timeline { ref event, .. } => {
                     self.core.report.has_retained_files |= matches!(event, TimelineEvent::FilesRetained { .. });
                     self.core.report.has_repeated_tasks |= matches!(event, TimelineEvent::RunsAgain { .. });
+                    if let TimelineEvent::ResultsLost { host, text } = event {
+                        self.core.report.lost_results.get_or_insert((*host, text.clone()));
+                    }
                     if let Some(warning) = &Notification::from_warning(event) {
                         self.core.observer.on_notification(warning);
                     }

@@ -77,6 +77,9 @@ impl BatchDriver<'_> {
             (ToManager::Warning { text }, Some(&mut WorkerHandle { host, pending_stop_requests: 1.., .. })) => {
                 self.warn(TimelineEvent::Warning { host, text: truncate_chars(&text, MAX_REASON_CHARS) });
             }
+            (ToManager::ResultsLost { text }, Some(&mut WorkerHandle { host, pending_stop_requests: 1.., .. })) => {
+                self.record_lost_results(host, &text);
+            }
             _ => {}
         }
     }

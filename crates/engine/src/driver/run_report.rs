@@ -65,6 +65,10 @@ pub struct RunReport {
     pub totals: BatchTotals,
     pub job_durations_us: JobDurations,
     pub output_report: OutputReport,
+    /// The first report of a host that it has lost results of completed tasks.
+    pub lost_results: Option<(HostId, String)>,
+    /// Whether the results differ from those of a local run. Set once the run has ended.
+    pub has_wrong_results: bool,
     /// The output files that were committed (moved to their destinations) if the batch succeeded, or the error from
     /// committing them.
     pub output_files: io::Result<Vec<PathBuf>>,
@@ -112,6 +116,8 @@ impl Default for RunReport {
             totals: BatchTotals::default(),
             job_durations_us: JobDurations::new(),
             output_report: OutputReport::default(),
+            lost_results: None,
+            has_wrong_results: false,
             output_files: Ok(Vec::new()),
         }
     }

@@ -86,6 +86,9 @@ impl StagingRequest {
         command.outputs = files.outputs.iter().map(|output| output.pattern.clone()).collect();
         let optional_outputs = (0..).zip(&files.outputs).filter(|(_, output)| output.is_optional);
         command.optional_outputs = optional_outputs.map(|(index, _)| index).collect();
+        let updated_outputs = (0..).zip(&files.outputs).filter(|(_, output)| files.may_leave_unchanged(output));
+        command.updated_outputs = updated_outputs.map(|(index, _)| index).collect();
+        command.dangling_links = file_sets.iter().flat_map(|(_, listing)| listing.dangling_links.clone()).collect();
         let message = ToAgent::Start { attempt, task, attempt_count, payload: TaskPayload::Command(command) };
         Box::new(PreparedStart { message, file_sets, output_check: OutputCheck::new(files) })
     }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use titan_config::Error;
-use titan_manager::{HostId, ManagerConfig, ManagerEvent};
+use titan_manager::{FinishReason, HostId, ManagerConfig, ManagerEvent};
 use titan_project::commit::Committer;
 use titan_project::files::SharedVersionIndex;
 use titan_project::report::OutputReport;
@@ -56,13 +56,17 @@ impl<'a> PreparedBatch<'a> {
             let (sink_thread, kernel_outputs) = self.start_delivering_sinks(&committer, reporter)?;
             let (request_sender, requests) = RequestSender::channel();
             let job_tasks = self.jobs.iter().map(|job| job.tasks.to_job_tasks()).collect();
+            let check_rows = self.row_check(&committer.versions);
             let batch_future = self.drive(observer, sink_thread, committer.versions.clone(), requests, shutdown);
             let report = mailbox::serve_during(directory.path(), request_sender, batch_future).await?;
             save_durations(&report, batch, directory);
+            let row_error = if has_run_to_end(&report) { check_rows() } else { None };
             if let Some(outputs) = TemporaryOutputs::at_end(&report, batch, job_tasks, directory, &committer).await {
                 outputs.remove_consumed();
             }
-            Ok(commit_and_report_outputs(report, kernel_outputs, &committer, batch, directory))
+            let mut report = commit_and_report_outputs(report, kernel_outputs, &committer, batch, directory).await;
+            report.output_report.errors.extend(row_error);
+            Ok(report)
         })
     }
 
@@ -137,7 +141,7 @@ impl<'a> PreparedBatch<'a> {
                 }
                 outputs.remove_consumed();
             }
-            Ok(commit_and_report_outputs(report, kernel_outputs, &committer, self.batch, self.directory))
+            Ok(commit_and_report_outputs(report, kernel_outputs, &committer, self.batch, self.directory).await)
         })
     }
 
@@ -219,17 +223,21 @@ fn save_durations(report: &RunReport, batch: &Batch, directory: &BatchDir) {
     }
 }
 
-/// Commits a kernel's outputs if the batch ran to completion, and adds the outputs of all tasks to the report.
-fn commit_and_report_outputs(
+fn has_run_to_end(report: &RunReport) -> bool {
+    report.completion.is_some_and(|completion| completion.reason.is_done())
+        && report.sink_reports.is_some()
+        && report.shutdown_reason.is_none()
+}
+
+/// Commits a kernel's outputs and applies the tasks' deletions if the batch has ended, and adds the outputs of all tasks to the report.
+async fn commit_and_report_outputs(
     mut report: RunReport,
     kernel_outputs: Option<KernelOutputs>,
     committer: &Committer,
     batch: &Batch,
     directory: &BatchDir,
 ) -> RunReport {
-    let completion = report.completion.filter(|completion| {
-        completion.reason.is_done() && report.sink_reports.is_some() && report.shutdown_reason.is_none()
-    });
+    let completion = if has_run_to_end(&report) { report.completion } else { None };
     match (completion, kernel_outputs) {
         (Some(completion), Some(kernel_outputs)) => {
             let task = TaskId { job: JobId(0), index: 0 };
@@ -254,11 +262,15 @@ fn commit_and_report_outputs(
         (Some(_), None) => report.output_files = Ok(committer.versions.lock().project_file_paths()),
         (None, _) => {}
     }
-    report.output_report = OutputReport::new(
-        &committer.versions.lock(),
-        batch,
-        directory.path(),
-        completion.is_some() && report.output_files.is_ok(),
-    );
+    // A batch that halts or is cancelled has ended too.
+    let has_ended = report.completion.is_some_and(|completion| completion.reason != FinishReason::NoWorkers)
+        && report.shutdown_reason.is_none()
+        && report.write_error.is_none();
+    if has_ended && !batch.settings.keeps_old_files && committer.versions.lock().has_deletions() {
+        // No file may be removed before the completion of the task that deleted it is durable.
+        let result = directory.journal().commit().await.and_then(|()| committer.apply_deletions());
+        report.output_files = result.and(report.output_files);
+    }
+    report.output_report = OutputReport::new(&committer.versions.lock(), batch, has_ended);
     report
 }

@@ -9,8 +9,9 @@
 //! - [`jobs`]: validates jobs before any of them runs.
 //! - [`plan`]: decides before the start which tasks `--reuse` runs.
 //! - [`reopen`]: decides which finished tasks run again.
+//! - [`rerun`]: makes the tasks run again that a rerun needs or affects.
 //! - [`sinks`]: creates a sink for each job, which writes or prints the results of the job's tasks.
-//! - [`temporary`]: removes temporary outputs, and makes a resumed batch write them again.
+//! - [`temporary`]: removes temporary outputs.
 //! - [`values`]: reads the values from which tasks are created.
 
 mod drive;
@@ -18,6 +19,7 @@ mod hosts;
 mod jobs;
 pub mod plan;
 mod reopen;
+mod rerun;
 mod sinks;
 pub mod temporary;
 mod values;
@@ -46,6 +48,8 @@ use titan_proto::id::{Epoch, JobId};
 use titan_spec::batch::{Batch, BatchKind, Job, JobValues, TaskArray};
 use titan_store::dir::BatchDir;
 use titan_store::journal::RecoveryScope;
+
+use crate::tasks::feed::ValueObserver;
 use titan_store::naming::TaskNaming;
 use titan_store::versions::VersionStore;
 use titan_system::now_ms;
@@ -79,11 +83,8 @@ pub struct EngineOptions {
     pub input_hashes: Vec<(PathBuf, BlobId)>,
     /// Receives warnings about value lists.
     pub on_warning: WarningHandler,
-    pub value_observer: Option<ValueObserver>,
+    pub value_observers: Vec<ValueObserver>,
 }
-
-/// Is called with the values of each task when they are read.
-pub type ValueObserver = Box<dyn FnMut(&[Vec<u8>]) + Send>;
 
 impl Default for EngineOptions {
     fn default() -> Self {
@@ -97,7 +98,7 @@ impl Default for EngineOptions {
             retired_hosts: Vec::new(),
             input_hashes: Vec::new(),
             on_warning: ignore_warnings(),
-            value_observer: None,
+            value_observers: Vec::new(),
         }
     }
 }
@@ -138,13 +139,15 @@ impl<'a> PreparedBatch<'a> {
     ) -> Result<Self, Error> {
         reopen::reopen_tasks_and_services(batch, directory, &mut recovered, options.should_retry_failed);
         let mut prepared = Self::restore(batch, directory, recovered, options)?;
-        prepared.reopen_needed_producers();
+        let rechecked_tasks = prepared.reopen_dependent_tasks();
         let read_snapshot = || InputSnapshot::read_or_take(batch, directory.path());
         prepared.snapshot =
             prepared.options.snapshot.take().map_or_else(read_snapshot, Ok).map(Arc::new).map_err(Arc::new);
-        let record = prepared.options.record.take();
+        let needs_record = batch.settings.reuse_results || !rechecked_tasks.is_empty();
+        let record = if needs_record { prepared.options.record.take() } else { None };
         let snapshot = prepared.snapshot.clone().unwrap_or_default();
-        prepared.reuse = ReuseCache::new(record, batch, &directory.to_stored(), &snapshot, &prepared.recovered);
+        prepared.reuse =
+            ReuseCache::new(record, batch, &directory.to_stored(), &snapshot, &prepared.recovered, rechecked_tasks);
         if batch.jobs.iter().any(Job::has_environment) {
             let legacy_venv_key = prepared.snapshot.as_ref().map_err(Error::usage)?.legacy_venv_key;
             prepared.environments = JobEnvironments::read(batch, directory.path(), legacy_venv_key)
@@ -159,10 +162,7 @@ impl<'a> PreparedBatch<'a> {
                 ),
                 JobValues::Array(_) | JobValues::OnHost(_) | JobValues::Deferred(_) => continue,
             };
-            let source = match prepared.options.value_observer.take() {
-                Some(observer) => source.inspect(observer),
-                None => source,
-            };
+            let source = prepared.options.value_observers.drain(..).fold(source, ValueFeedSource::inspect);
             prepared.value_sources.push((id, source));
             prepared.total_tasks =
                 prepared.total_tasks.zip(job_task_count).map(|(total, job_task_count)| total + job_task_count);
@@ -179,8 +179,14 @@ impl<'a> PreparedBatch<'a> {
         let should_retry_failed = false;
         reopen::reopen_tasks(directory, &mut recovered, should_retry_failed);
         let mut prepared = Self::restore(batch, directory, recovered, EngineOptions::default())?;
-        prepared.reuse =
-            ReuseCache::new(None, batch, &directory.to_stored(), &InputSnapshot::default(), &prepared.recovered);
+        prepared.reuse = ReuseCache::new(
+            None,
+            batch,
+            &directory.to_stored(),
+            &InputSnapshot::default(),
+            &prepared.recovered,
+            BTreeSet::new(),
+        );
         for (job, id) in batch.jobs.iter().zip((0..).map(JobId)) {
             if matches!(job.values, JobValues::Lists(_) | JobValues::Dynamic) {
                 prepared.value_sources.push((id, ValueFeedSource::Closed));
@@ -233,7 +239,12 @@ impl<'a> PreparedBatch<'a> {
         let scope = match (&batch.kind, directory.journal().recovery_scope()) {
             (BatchKind::File(_), RecoveryScope::SameMachine) => {
                 let started_at_ms = directory.to_stored().key().started_at_ms;
-                ProjectScope::BatchFile(Arc::new(NamedFileWatch::new(&batch.root, hasher.for_task(), started_at_ms)))
+                ProjectScope::BatchFile(Arc::new(NamedFileWatch::new(
+                    &batch.root,
+                    hasher.for_task(),
+                    started_at_ms,
+                    now_ms(),
+                )))
             }
             (BatchKind::File(_), _) => ProjectScope::UploadedCopy,
             _ => ProjectScope::Commands,

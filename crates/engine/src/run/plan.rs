@@ -19,7 +19,6 @@ use std::sync::Arc;
 use titan_config::Error;
 use titan_config::text::pluralize;
 use titan_config::values::combine::ValueRow;
-use titan_project::reads::InputCaveats;
 use titan_project::reuse::{RerunReason, Reuse};
 use titan_proto::id::{JobId, TaskId};
 use titan_spec::batch::BatchKind;
@@ -73,7 +72,6 @@ pub struct JobPlan {
 #[derive(Debug)]
 struct ReusedTask {
     reuse: Reuse,
-    caveats: InputCaveats,
     is_settled: bool,
 }
 

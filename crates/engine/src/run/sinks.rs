@@ -7,8 +7,8 @@ use std::sync::Arc;
 use titan_project::commit::{Committer, ProjectContext};
 use titan_project::files::SharedVersionIndex;
 use titan_proto::id::JobId;
-use titan_spec::batch::RunSpec;
 use titan_spec::batch::job::OutputTarget;
+use titan_spec::batch::{OldOutputs, RunSpec};
 use titan_spec::order::TaskOrder;
 use titan_store::detached::DetachRecord;
 
@@ -46,7 +46,12 @@ impl PreparedBatch<'_> {
         let jobs_with_successors = self.batch.jobs_with_consumed_outputs();
         let outputs_become_shared_inputs = started_at_ms.is_some() && self.batch.has_downstream_shared_inputs();
         let is_detached_download = started_at_ms.is_some() && DetachRecord::read(self.directory.path()).is_some();
+        // A job that collects results across runs needs them to stay.
+        let has_accumulating_reader = self.batch.jobs.iter().any(|job| job.accumulates && !job.dependencies.is_empty());
+        let keeps_old_outputs = has_accumulating_reader || started_at_ms.is_none();
         ProjectContext {
+            old_outputs: if keeps_old_outputs { OldOutputs::default() } else { self.batch.old_outputs().clone() },
+            jobs_with_immediate_deletions: self.batch.jobs_with_immediate_deletions(),
             root: self.batch.root.clone(),
             batch_started_ms: started_at_ms,
             journal_repaired_ns: titan_store::journal::damage::repaired_at_ns(self.directory.path()),
@@ -59,8 +64,12 @@ impl PreparedBatch<'_> {
     }
 
     pub(super) fn restore_versions(&self) -> SharedVersionIndex {
+        SharedVersionIndex::restore(self.task_order(), &self.recovered)
+    }
+
+    pub(super) fn task_order(&self) -> TaskOrder {
         let jobs = self.batch.jobs.iter().zip(self.jobs.iter().map(|job| job.spec.group_size));
-        SharedVersionIndex::restore(TaskOrder::new(jobs, &self.recovered.rows), &self.recovered)
+        TaskOrder::new(jobs, &self.recovered.rows)
     }
 
     /// Starts the sinks that deliver all results. For a single kernel run, also returns the outputs that its tasks

@@ -1,4 +1,4 @@
-//! Decides when the outputs of a job with `temporary = true` are removed, and when they must be written again.
+//! Decides when the outputs of a job with `temporary = true` are removed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::pin::Pin;
@@ -7,7 +7,7 @@ use std::sync::Arc;
 use fs_err as fs;
 use titan_config::Error;
 use titan_manager::TaskLifecycle;
-use titan_manager::journal::{CommittedContent, JournalEntry, OutputNote, OutputNoteKind};
+use titan_manager::journal::JournalEntry;
 use titan_project::commit::Committer;
 use titan_project::files::{SharedVersionIndex, TaskFiles};
 use titan_project::reads::inherited::{producers_of_absent_files, producers_of_undeclared_files};
@@ -16,7 +16,6 @@ use titan_proto::id::{JobId, TaskId};
 use titan_spec::batch::Batch;
 use titan_store::dir::BatchDir;
 use titan_store::history::BatchHistory;
-use titan_store::journal::RecoveryScope;
 use titan_store::spool::{Spool, batch_spool};
 
 use super::PreparedBatch;
@@ -65,7 +64,7 @@ pub(super) fn absent_inputs(task: TaskId, tasks: &dyn JobTasks, versions: &Share
 pub(super) fn absent_inputs_of_job(batch: &Batch, job: JobId, versions: &SharedVersionIndex) -> BTreeSet<TaskId> {
     let (reader, versions) = (&batch.jobs[job.0 as usize], versions.lock());
     let may_be_read = |producer: &&JobId| {
-        let Some(consumers) = &batch.jobs[producer.0 as usize].derived.temporary_for else { return false };
+        let Some(consumers) = &batch.jobs[producer.0 as usize].derived.temporary_for else { return true };
         // Without declared files, the rows determine which files a command names.
         consumers.contains(&reader.name) || !reader.has_files()
     };
@@ -78,64 +77,6 @@ impl PreparedBatch<'_> {
     pub fn skip_temporary_outputs(&mut self) -> &BTreeSet<JobId> {
         self.skipped_jobs = Consumers::new(self.batch).removable_jobs();
         &self.skipped_jobs
-    }
-
-    /// Marks the temporary outputs as absent that the user or a later batch has removed.
-    fn journal_missing_outputs(&mut self) {
-        let versions = self.restore_versions();
-        let mut notes = Vec::new();
-        for job in Consumers::new(self.batch).0.into_keys() {
-            for (path, version) in versions.lock().versions_of_job(job) {
-                let is_missing = matches!(version.content, CommittedContent::File(_))
-                    && version.is_in_project()
-                    && !self.batch.root.join(version.committed_path(path)).exists();
-                if is_missing {
-                    notes.push(OutputNote { task: version.task, path: path.clone(), kind: OutputNoteKind::Absent });
-                }
-            }
-        }
-        self.append(notes.into_iter().map(JournalEntry::Output).collect());
-    }
-
-    /// Reopens the completed tasks whose temporary outputs an unfinished task needs, if the project lacks them.
-    pub(super) fn reopen_needed_producers(&mut self) {
-        if self.recovered.is_cancel_requested || self.batch.jobs.iter().all(|job| job.derived.temporary_for.is_none()) {
-            return;
-        }
-        // The leader of a detached batch has only a part of the project.
-        if self.directory.journal().recovery_scope() == RecoveryScope::SameMachine {
-            self.journal_missing_outputs();
-        }
-        let (consumers, versions) = (Consumers::new(self.batch), self.restore_versions());
-        let mut unfinished_jobs = BTreeSet::new();
-        // A job depends only on earlier ones, so it is visited after all that need it.
-        for (index, prepared) in self.jobs.iter().enumerate().rev() {
-            let job = JobId(index as u32);
-            let mut needed = BTreeSet::new();
-            let task_count = self.recovered.rows.get(job).map_or(prepared.spec.task_count, |rows| rows.len() as u32);
-            let tasks = prepared.tasks.to_job_tasks();
-            let has_unfinished_consumer = consumers.of(job).any(|consumer| unfinished_jobs.contains(&consumer));
-            for task in (0..task_count).map(|index| TaskId { job, index }) {
-                // An interrupted download may have completed the task before it got the list of its files.
-                let has_lost_files = has_unfinished_consumer && self.recovered.has_completed_without_files(task);
-                if has_lost_files {
-                    self.directory.reopen_task(&mut self.recovered, task);
-                } else if self.recovered.final_state(task).is_some() {
-                    continue;
-                }
-                unfinished_jobs.insert(job);
-                needed.extend(if prepared.spec.awaits_rows && self.recovered.rows.get(job).is_none() {
-                    absent_inputs_of_job(self.batch, job, &versions)
-                } else {
-                    absent_inputs(task, &*tasks, &versions)
-                });
-            }
-            for producer in needed {
-                if self.recovered.final_state(producer).is_some() {
-                    self.directory.reopen_task(&mut self.recovered, producer);
-                }
-            }
-        }
     }
 }
 

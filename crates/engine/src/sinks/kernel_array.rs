@@ -213,10 +213,12 @@ impl KernelArraySink {
 
     fn commit_run(&self, run_index: u32, RunWriter { sink, outputs }: RunWriter) -> io::Result<()> {
         sink.finish()?;
-        let prefix_len = self.array.declared_output(run_index).map_err(io::Error::other)?.prefix_len();
+        let output = self.array.declared_output(run_index).map_err(io::Error::other)?;
         let last_task = self.task_ids(run_index).last().expect("a run has at least one task");
-        self.committer
-            .publish_and_journal(last_task, &self.committer.commit_changes(last_task, outputs.finish(prefix_len)?)?);
+        let outcome = self.committer.commit_changes(last_task, outputs.finish(output.prefix_len())?)?;
+        let files = TaskFiles { outputs: vec![output], ..TaskFiles::default() };
+        self.committer.remove_old_contents(last_task, &files, &outcome)?;
+        self.committer.publish_and_journal(last_task, &outcome);
         Ok(())
     }
 }

@@ -11,14 +11,13 @@ use titan_config::paths::resolve_path;
 use titan_fs::output::is_special_file;
 use titan_fs::temp_files::{TempFileRegistry, sibling_temp_path};
 use titan_fs::{error_with_path, parent_dir};
-use titan_manager::journal::{CommittedContent, OutputCaveat, OutputNoteKind};
+use titan_manager::journal::CommittedContent;
 use titan_platform::sync::lock;
 use titan_project::commit::{ChangeSet, OutputDeclaration, StagedFile, follow_symlink};
 use titan_project::files::contents::content_at;
-use titan_proto::files::{LocalPath, escape_glob};
+use titan_proto::files::LocalPath;
 use titan_proto::hash::BlobHasher;
 use titan_spec::batch::job::OutputTarget;
-use titan_spec::paths::path_to_bytes;
 use titan_store::incremental_sync::IncrementalSyncFile;
 
 use crate::image_format::ImageFormat;
@@ -104,13 +103,6 @@ impl KernelOutputs {
                 content,
                 declaration,
             });
-        }
-        // An output directory may also contain files that this run did not write, so record a caveat for it.
-        for target in self.targets.values() {
-            if let OutputTarget::Directory(dir) = target {
-                let pattern = LocalPath::new(escape_glob(path_to_bytes(dir)));
-                changes.notes.push((pattern, OutputNoteKind::Caveat(OutputCaveat::MayMatchOldFiles)));
-            }
         }
         Ok(changes)
     }

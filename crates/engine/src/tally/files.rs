@@ -9,10 +9,8 @@ use titan_blobs::archive;
 use titan_config::Error;
 use titan_config::text::{format_path_list, pluralize, printable};
 use titan_config::units::human_size;
-use titan_manager::journal::BatchCounters;
 use titan_project::files::SharedVersionIndex;
-use titan_project::report::{OutputConflict, OutputReport};
-use titan_proto::id::JobId;
+use titan_project::report::{FileWarning, OutputConflict, OutputReport, ResultError};
 use titan_spec::batch::{Batch, BatchKind};
 use titan_spec::order::TaskOrder;
 use titan_spec::paths::path_from_bytes;
@@ -20,10 +18,10 @@ use titan_store::dir::{BatchDir, REPLACED_DIR, UNDELIVERED_DIR};
 use titan_store::history::BatchHistory;
 use titan_store::naming::TaskNaming;
 use titan_store::retained_files::{RetainedFileIndex, RetainedFileTotals};
-use titan_store::{hints, known_hosts, view};
+use titan_store::{known_hosts, view};
 
-use super::old_files;
 use super::outdated::outdated_jobs;
+use super::result_errors;
 
 /// Maximum number of files in the list of conflicts, and in the list of outputs that could not be written.
 const MAX_LISTED_FILES: usize = 5;
@@ -48,14 +46,12 @@ pub struct FileSummary {
     replaced_files: (PathBuf, Vec<Vec<u8>>),
     /// The replaced files that were outputs which the user had edited. They are in the backup directory too.
     replaced_edits: Vec<Vec<u8>>,
-    /// The stale journals of databases that tasks replaced. They were moved to the backup directory.
-    database_journals: Vec<Vec<u8>>,
-    /// The warning about jobs that ran before a dependency was retried.
-    outdated_warning: Option<String>,
-    /// The warnings about files from earlier runs.
-    old_file_warnings: Vec<String>,
-    /// The note about reused tasks that declare no files.
-    undeclared_reuse_note: Option<String>,
+    /// The files that tasks deleted, and the journals of the databases that they replaced. They were moved there.
+    removed_files: Vec<Vec<u8>>,
+    /// The files of earlier runs that were moved there from output directories.
+    removed_old_outputs: Vec<Vec<u8>>,
+    /// The message of each of the report's errors.
+    errors: Vec<String>,
 }
 
 /// Maximum number of tasks that a warning names.
@@ -89,23 +85,29 @@ impl FileSummary {
 
     /// Summarizes the tasks that the batch's journal records as finished.
     ///
-    /// `has_batch_stopped` is false if the batch is still running, and may therefore still replace older files.
+    /// `has_batch_stopped` is false if the batch is still running, and has therefore not applied its deletions.
     pub fn read(directory: &Path, batch: &Batch, has_batch_stopped: bool) -> Result<Self, Error> {
         let recovered = view::recover_state(directory)?;
         let order = TaskOrder::new(
             batch.jobs.iter().zip(recovered.job_display_info.iter().map(|job| job.group_size)),
             &recovered.rows,
         );
-        let report = OutputReport::new(
-            &SharedVersionIndex::restore(order, &recovered).lock(),
-            batch,
-            directory,
-            has_batch_stopped,
-        );
+        let mut report =
+            OutputReport::new(&SharedVersionIndex::restore(order, &recovered).lock(), batch, has_batch_stopped);
+        report.errors.extend(recovered.warnings.lost_results.map(|(host, reason)| ResultError::LostOnHost {
+            host: recovered.host_names[host.0 as usize].clone(),
+            reason,
+        }));
         Ok(Self::new(directory, batch, &BatchHistory::read(directory)?, report))
     }
 
-    fn new(directory: &Path, batch: &Batch, history: &BatchHistory, report: OutputReport) -> Self {
+    fn new(directory: &Path, batch: &Batch, history: &BatchHistory, mut report: OutputReport) -> Self {
+        if batch.continues_after_failures() {
+            let jobs = Vec::from_iter(outdated_jobs(history, batch));
+            if !jobs.is_empty() {
+                report.errors.push(ResultError::OutdatedJobs(jobs));
+            }
+        }
         let retained_index = RetainedFileIndex::new(history).with_checkpointed_jobs(&batch.jobs);
         let pod_hosts = known_hosts::pod_names(directory, batch);
         let retained = retained_index.totals(|host| !pod_hosts.contains(host));
@@ -116,12 +118,19 @@ impl FileSummary {
         let mut backup_paths = BTreeSet::new();
         let _ = archive::list_recursive(&backup_dir, b"", &mut backup_paths);
         let stat = |root: &Path, path: &[u8]| root.join(path_from_bytes(path)).symlink_metadata();
-        let backup_files =
-            backup_paths.into_iter().filter(|path| stat(&backup_dir, path).is_ok_and(|metadata| !metadata.is_dir()));
-        // A backup whose original path still exists belongs to a replaced file. Any other is a removed database
-        // journal. The original path is relative to the project, or to `/` for a file outside the project.
+        // The original path is relative to the project, or to `/` for a file outside the project.
         let exists_locally = |path: &Vec<u8>| [&batch.root, Path::new("/")].iter().any(|root| stat(root, path).is_ok());
-        let (replaced_paths, database_journals): (Vec<_>, _) = backup_files.partition(exists_locally);
+        let is_old_output = |path: &Vec<u8>| {
+            [&path[..], &[b"/", &path[..]].concat()].iter().any(|path| batch.old_outputs().get(path).is_some())
+        };
+        backup_paths.retain(|path| stat(&backup_dir, path).is_ok_and(|metadata| !metadata.is_dir()));
+        let (mut removed_old_outputs, other_paths): (Vec<_>, Vec<_>) =
+            backup_paths.into_iter().partition(is_old_output);
+        let deleted_paths: BTreeSet<&[u8]> = report.deleted_paths.iter().map(|path| path.trim_prefix(b"/")).collect();
+        // That a run writes or deletes the same files as an earlier one is not worth a message.
+        removed_old_outputs.retain(|path| !exists_locally(path) && !deleted_paths.contains(&path[..]));
+        let is_replaced = |path: &Vec<u8>| exists_locally(path) && !deleted_paths.contains(&path[..]);
+        let (replaced_paths, removed_files): (Vec<_>, _) = other_paths.into_iter().partition(is_replaced);
         let edited_paths: BTreeSet<&[u8]> =
             batch.edited_outputs().iter().map(|edit| edit.path.trim_prefix(b"/")).collect();
         let (replaced_edits, replaced_paths) =
@@ -133,29 +142,19 @@ impl FileSummary {
             checkpoint_resumed_task_count: retained_index
                 .checkpoint_resumed_task_count(|host| !pod_hosts.contains(host)),
             resumed_after_pod_task_count: retained_index.checkpoint_resumed_task_count(|host| pod_hosts.contains(host)),
-            undeclared_reuse_note: None,
-            old_file_warnings: old_files::warnings(&report.old_files, batch),
+            errors: report.errors.iter().map(|error| result_errors::describe(error, batch, directory)).collect(),
             report,
             replaced_files: (backup_dir, replaced_paths),
             replaced_edits,
-            database_journals,
-            outdated_warning: outdated_warning(directory, batch, history),
+            removed_files,
+            removed_old_outputs,
             repetition_warning: repetition_warning(batch, history),
         }
     }
 
-    /// Adds a note if any of the jobs that have reused tasks declares no files.
-    #[must_use]
-    pub fn with_reused_jobs(self, batch: &Batch, counters: &BatchCounters) -> Self {
-        let reused_jobs = batch.jobs.iter().zip(0..).filter(|(_, id)| counters.reused_count_of(JobId(*id)) > 0);
-        let jobs = reused_jobs.map(|(job, _)| job).filter(|job| job.is_command() && !job.has_files());
-        let names: Vec<Vec<u8>> = jobs.map(|job| format!("'{}'", job.name).into_bytes()).collect();
-        let note = format!(
-            "Titan cannot see what the reused tasks of {} read, apart from the files that their commands name\n  \
-             hint: declare their files with inputs and outputs or with sync = true, or set reuse = false",
-            format_path_list(&names)
-        );
-        Self { undeclared_reuse_note: (!names.is_empty()).then_some(note), ..self }
+    /// Returns the reasons why the results are wrong although their tasks have completed.
+    pub fn errors(&self) -> &[String] {
+        &self.errors
     }
 
     /// Returns warnings about files that may not be what the user expects, followed by
@@ -165,11 +164,8 @@ impl FileSummary {
             "files are deleted with their pod; declare them as outputs or a checkpoint, or write them to a volume";
         let pod_warning =
             describe_totals(&self.lost_with_pods).map(|files| format!("did not download {files}\n  hint: {hint}"));
-        self.outdated_warning
+        self.repetition_warning
             .iter()
-            .chain(&self.repetition_warning)
-            .chain(&self.old_file_warnings)
-            .chain(&self.undeclared_reuse_note)
             .cloned()
             .chain(self.local_warnings())
             .chain(pod_warning)
@@ -193,58 +189,20 @@ impl FileSummary {
     }
 
     fn local_warnings(&self) -> Vec<String> {
-        let OutputReport {
-            overwritten_paths,
-            contested_cache_dirs,
-            contested_inputs,
-            deleted_paths,
-            edited_paths,
-            unwritten_paths,
-            non_executable_paths,
-            stale_paths,
-            ..
-        } = &self.report;
         let (backup_dir, replaced_paths) = &self.replaced_files;
         let backup_note = format!("\n  the previous versions are in {}", printable(&backup_dir.to_string_lossy()));
-        let warnings = [
-            ("tasks replaced local files that were not sent to them", replaced_paths, &backup_note[..]),
-            ("tasks replaced outputs that you had edited", &self.replaced_edits, &backup_note[..]),
-            (
-                "removed the old journals of databases that tasks have replaced",
-                &self.database_journals,
-                &backup_note[..],
-            ),
-            (
-                "several tasks wrote the same files",
-                overwritten_paths,
-                "\n  each has the version of one task; what tasks append is not merged",
-            ),
-            (
-                "several tasks changed the same files in these directories",
-                contested_cache_dirs,
-                "\n  later tasks got one version of each file, not necessarily all from the same task",
-            ),
-            (
-                "several inputs have different files for these paths in the task directory",
-                contested_inputs,
-                "\n  tasks got the file from the input that is declared last",
-            ),
-            ("tasks did not write these outputs, which are as they were before", unwritten_paths, ""),
-            (
-                "tasks wrote these outputs without the execute permission of the local files",
-                non_executable_paths,
-                "\n  hint: run 'chmod +x' in the task, or declare the files as inputs too",
-            ),
-            (
-                "the permissions of these paths may differ from a local run",
-                &self.report.uncertain_mode_paths,
-                "\n  hint: check them with 'ls -ld'",
-            ),
-            ("the outputs still include files that this batch did not write", stale_paths, ""),
-            ("later tasks got your edits of these outputs", edited_paths, ""),
-            ("files that tasks deleted still exist locally", deleted_paths, ""),
+        let backups = [
+            ("tasks replaced local files that were not sent to them", replaced_paths),
+            ("tasks replaced outputs that you had edited", &self.replaced_edits),
+            ("removed the files that tasks have deleted or made obsolete", &self.removed_files),
+            ("removed the files of an earlier run (accumulate = true keeps them)", &self.removed_old_outputs),
         ];
-        let warnings = warnings.into_iter().filter(|(_, paths, _)| !paths.is_empty());
+        let backups = backups.into_iter().map(|(message, paths)| (message, paths, &backup_note[..]));
+        let differences = self.report.warnings.iter().map(|(warning, paths)| {
+            let (message, note) = describe_warning(*warning);
+            (message, paths, note)
+        });
+        let warnings = backups.chain(differences).filter(|(_, paths, _)| !paths.is_empty());
         warnings.map(|(message, paths, note)| format!("{message}: {}{note}", format_path_list(paths))).collect()
     }
 
@@ -273,13 +231,8 @@ impl FileSummary {
         let unwritten_messages = self.report.blocked_outputs.iter().map(|(task, path, reason)| {
             format!("did not write {} of task {}: {}", display(path), naming.id(*task), printable(reason))
         });
-        let overflow_text = if self.report.conflicts.iter().any(|conflict| conflict.other_task.is_some()) {
-            "saved under another name\n  hint: give each task its own directory, or declare only the outputs that \
-             you need"
-        } else {
-            "saved under another name"
-        };
-        [truncate_list(conflict_messages, overflow_text), truncate_list(unwritten_messages, "not written")].concat()
+        [truncate_list(conflict_messages, "saved under another name"), truncate_list(unwritten_messages, "not written")]
+            .concat()
     }
 
     pub(crate) fn retained_json(&self) -> Value {
@@ -293,24 +246,25 @@ impl FileSummary {
     }
 }
 
-/// Returns a warning about the jobs that ran before one of their dependencies was retried, if there are any.
-fn outdated_warning(directory: &Path, batch: &Batch, history: &BatchHistory) -> Option<String> {
-    let BatchKind::File(_) = &batch.kind else { return None };
-    if !batch.continues_after_failures() {
-        return None;
+/// Returns the text before the paths of a warning, and the text after them.
+fn describe_warning(warning: FileWarning) -> (&'static str, &'static str) {
+    match warning {
+        FileWarning::NotDeleted => ("files that tasks deleted still exist locally", ""),
+        FileWarning::LastWriterWins => {
+            ("several tasks wrote the same files", "\n  each has the mode or symlink target that one task gave it")
+        }
+        FileWarning::NotExecutable => (
+            "tasks wrote these outputs without the execute permission of the local files",
+            "\n  hint: run 'chmod +x' in the task, or declare the files as inputs too",
+        ),
+        FileWarning::UncertainMode => {
+            ("the permissions of these paths may differ from a local run", "\n  hint: check them with 'ls -ld'")
+        }
+        FileWarning::FromOlderRelease => (
+            "an older version of Titan has found that tasks may have used or left the wrong version of these files",
+            "\n  hint: start a new batch",
+        ),
     }
-    let jobs = outdated_jobs(history, batch);
-    let job_names: Vec<Vec<u8>> = jobs.iter().map(|job| batch.jobs[job.0 as usize].name.clone().into_bytes()).collect();
-    // The temporary outputs that `--only` would need have been removed.
-    let has_temporary_jobs = batch.jobs.iter().any(|job| job.derived.temporary_for.is_some());
-    let option = if has_temporary_jobs { "--force" } else { "--only" };
-    let command = hints::rerun_command(directory, batch, option, &batch.jobs[jobs.first()?.0 as usize].name)?;
-    let other_jobs_note = if job_names.len() > 1 { "; then do the same for the other jobs" } else { "" };
-    Some(format!(
-        "these jobs ran before a task that they wait for was retried, so their results may be outdated: {}\n  \
-         hint: rerun with: {command}{other_jobs_note}",
-        format_path_list(&job_names)
-    ))
 }
 
 /// Describes the tasks that resumed from a checkpoint, and what happened to their other files.

@@ -11,9 +11,9 @@
 pub mod files;
 mod host;
 pub mod names;
-mod old_files;
 mod outdated;
 pub mod progress;
+mod result_errors;
 mod transfers;
 
 use std::time::{Duration, Instant};

@@ -1,7 +1,7 @@
 //! Finds the jobs whose results are older than those of a task that they depend on.
 //!
-//! A job with `when = "finished"` runs even if a dependency has failed, and does not run again when that dependency is
-//! retried.
+//! A job with `when = "finished"` runs even if a dependency has failed, and does not run again if that dependency is
+//! retried while the batch runs.
 
 use std::collections::{BTreeMap, BTreeSet};
 

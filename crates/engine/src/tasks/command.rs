@@ -9,6 +9,7 @@ use titan_config::values::split::InputChunk;
 use titan_project::files::TaskFiles;
 use titan_project::reuse::TaskSignature;
 use titan_proto::command::{CheckpointConfig, CommandArg, CommandTask, Secret};
+use titan_proto::files::TaskPath;
 use titan_proto::message::TaskPayload;
 use titan_spec::batch::command_line::command_line;
 use titan_spec::batch::deferred::DeferredArray;
@@ -238,9 +239,7 @@ impl JobTasks for CommandTasks {
 ///
 /// Fails if a value expands to an invalid path.
 pub fn task_files(job: &Job, values: &[Vec<u8>], number: u64, runs_in_scratch: bool) -> Result<TaskFiles, TaskError> {
-    if let Some(checkpoint) = &job.checkpoint {
-        checkpoint.expand_path(values, number)?;
-    }
+    let checkpoint = job.checkpoint.as_ref().map(|checkpoint| checkpoint.expand_path(values, number)).transpose()?;
     job.check_row_paths(values, number)?;
     job.check_worker_line(values)?;
     if job.stdin.is_chunk() && InputChunk::from_values(values).is_none() {
@@ -254,5 +253,6 @@ pub fn task_files(job: &Job, values: &[Vec<u8>], number: u64, runs_in_scratch: b
     if job.sync.is_some() && outputs.is_empty() {
         outputs.push(DeclaredOutput::all_files());
     }
-    Ok(TaskFiles { reads, outputs })
+    let appended_paths = if outputs.is_empty() { Vec::new() } else { job.appended_paths(values, number) };
+    Ok(TaskFiles { reads, outputs, appended_paths, checkpoint: checkpoint.map(TaskPath::new) })
 }

@@ -26,6 +26,9 @@ const MAX_TASK_VALUES_BYTES: usize = 512 << 10;
 /// Maximum number of characters of a value to show in an error message.
 const MAX_DISPLAYED_CHARS: usize = 80;
 
+/// Is called with the values of each task when they are read. An error stops the reading.
+pub type ValueObserver = Box<dyn FnMut(&[Vec<u8>]) -> Result<(), ValuesError> + Send>;
+
 /// An event from a producer of tasks to the driver.
 #[derive(Debug)]
 pub(crate) enum FeedEvent {
@@ -156,8 +159,9 @@ pub(crate) fn spawn_counter(
 
 impl ValueFeedSource {
     /// Makes the source call `observer` with each valid row.
-    pub(crate) fn inspect(self, mut observer: impl FnMut(&[Vec<u8>]) + Send + 'static) -> Self {
-        let observe = move |row: Result<Vec<Vec<u8>>, ValuesError>| row.inspect(|values| observer(values));
+    pub(crate) fn inspect(self, mut observer: ValueObserver) -> Self {
+        let observe =
+            move |row: Result<Vec<Vec<u8>>, ValuesError>| row.and_then(|values| observer(&values).map(|()| values));
         match self {
             Self::FromStart(rows) => Self::FromStart(Box::new(rows.map(observe))),
             Self::Continued(rows) => Self::Continued(Box::new(rows.map(observe))),

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use titan_manager::journal::RecoveredState;
 use titan_project::files::implied_dirs::ImpliedDirectories;
-use titan_project::files::{OutputVersion, SharedVersionIndex, TaskFiles, listing};
+use titan_project::files::{InputError, OutputVersion, SharedVersionIndex, TaskFiles, links, listing};
 use titan_project::reads::inherited::InheritedFiles;
 use titan_proto::files::LocalPath;
 use titan_proto::id::{JobId, TaskId};
@@ -24,6 +24,8 @@ pub struct RequiredInputs {
     pub output_directories: BTreeSet<PathBuf>,
     /// Inputs that do not exist. Another job may still create them.
     pub missing: BTreeSet<PathBuf>,
+    /// The first symlink in a directory whose target is not sent. In the uploaded copy, it would only seem to dangle.
+    pub symlink_error: Option<InputError>,
 }
 
 /// Returns the files that the unfinished tasks of a batch need, in addition to its snapshot of shared inputs. The
@@ -106,7 +108,7 @@ pub fn for_added_values(
         command::task_files(job, values, u64::from(index) + 1, job.has_files())?;
         collector.add_task(job, values, index);
     }
-    Ok(collector.inputs)
+    collector.inputs.symlink_error.take().map_or(Ok(collector.inputs), |error| Err(error.into()))
 }
 
 /// Returns the input files of a batch's services.
@@ -166,9 +168,20 @@ impl<'a> InputCollector<'a> {
         }
         let split_file_path = task_files.chunk().map(|chunk| self.root.join(&chunk.path));
         let expand_input = |input| listing::resolve_inputs(self.root, std::slice::from_ref(input)).unwrap_or_default();
+        let mut has_new_directory = false;
         for path in split_file_path.into_iter().chain(task_files.inputs().flat_map(expand_input)) {
+            has_new_directory |= path.is_dir() && !self.inputs.files.contains(&path);
             let target_set = if path.exists() { &mut self.inputs.files } else { &mut self.inputs.missing };
             target_set.insert(path);
+        }
+        if has_new_directory && self.inputs.symlink_error.is_none() {
+            let files = listing::list(
+                self.root,
+                task_files.inputs().filter(|input| expand_input(*input).iter().any(|path| path.is_dir())),
+            );
+            let files = files.unwrap_or_default();
+            self.inputs.symlink_error =
+                links::require_targets(&files, &files, &|path| task_files.may_receive(path)).err();
         }
         task_files
     }

@@ -189,28 +189,30 @@ impl Signer {
             Some(variable) => Some(command.value(&variable.value).text),
             None => self.local_value(name),
         };
-        let (mut local, mut in_copy) = (BTreeSet::new(), BTreeSet::new());
+        let mut local = BTreeSet::new();
         for (texts, dir) in
             [(texts, workdir), (TaskCommand::setup_script(job).map(as_command).unwrap_or_default(), local_dir)]
         {
             let texts: Vec<Vec<u8>> = texts.iter().map(|text| substitute_variables(text, &variable)).collect();
-            if job.sync.is_none() && dir.is_none() && !texts.iter().any(|text| text.contains(&b'/')) {
+            if dir.is_none() && !texts.iter().any(|text| text.contains(&b'/')) {
                 continue;
             }
             for word in named_paths(&texts) {
                 let word = path_from_bytes(&word);
                 if word.is_absolute() {
                     local.extend(self.local_pattern(word, /* is_relative */ false));
-                } else if job.sync.is_some() {
-                    in_copy.extend(self.relative_to_project(&self.root_pattern.join(word)));
-                } else if let Some(dir) = &dir {
+                } else if let Some(dir) = &dir
+                    && job.sync.is_none()
+                {
                     local.extend(self.local_pattern(&dir.join(word), dir.starts_with(&self.root_pattern)));
                 }
             }
         }
-        let local = local.iter().map(|glob| Read::Named(LocalPattern::from_glob(glob)));
-        let in_copy = in_copy.iter().map(|glob| Read::NamedInCopy(LocalPattern::from_glob(glob)));
-        local.chain(in_copy).chain((self.workdir == WorkdirKind::Project).then_some(Read::WorkingDirectory)).collect()
+        let mut reads: Vec<Read> = local.iter().map(|glob| Read::Named(LocalPattern::from_glob(glob))).collect();
+        if self.workdir == WorkdirKind::Project {
+            reads.push(Read::WorkingDirectory);
+        }
+        reads
     }
 
     /// Spells an absolute pattern so that it stays the same when the project moves. `is_relative` is true if the files

@@ -198,6 +198,8 @@ pub enum TimelineEvent {
     CheckpointRestored { task: TaskId, attempt: AttemptId },
     /// Some of the rows that were read from the outputs of a job were probably not meant as tasks.
     RowsWarning { text: String },
+    /// A host has lost a part of what completed tasks produced, which fails the batch. Since batch format 7.
+    ResultsLost { host: HostId, text: String },
 }
 
 /// The number of bytes transferred between Titan and a host.

@@ -30,7 +30,9 @@ use titan_wal::{WalFormat, WalFrame, WalWriter};
 pub use counters::{BatchCounters, HostCounts};
 pub use durability_gate::DurabilityGate;
 pub use entry::{AddedHost, BootId, HostTraffic, JobDisplayInfo, JournalEntry, TimelineEvent};
-pub use outputs::{CommittedContent, CommittedFile, FileAttributes, OutputCaveat, OutputNote, OutputNoteKind};
+pub use outputs::{
+    CommittedContent, CommittedFile, FileAttributes, InputVersion, OutputCaveat, OutputNote, OutputNoteKind,
+};
 pub use recovered::RecoveredState;
 pub use rows::{JournaledRows, RowChunk};
 pub use signature::{

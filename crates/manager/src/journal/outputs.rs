@@ -47,7 +47,7 @@ pub enum CommittedContent {
     Symlink(BlobId),
     /// Like [`Self::UnchangedInput`], for a symlink.
     UnchangedSymlink(BlobId),
-    /// An input that the task has deleted. The local file is not deleted, but dependent tasks do not receive it.
+    /// An input that the task has deleted. Dependent tasks do not receive it.
     Deleted,
     /// Like [`Self::UnchangedInput`], for a directory.
     UnchangedDirectory,
@@ -146,8 +146,21 @@ pub enum OutputNoteKind {
     /// dependencies: dependent tasks receive files from a store that holds one copy per content, and therefore cannot
     /// preserve the attributes of each version.
     Attributes(FileAttributes),
-    /// The file is a temporary output that has been removed from the project, or was never written there.
+    /// The output has been removed from the project, or is temporary and was never written there.
     Absent,
+    /// The task has deleted this version of a file. Since batch format 7.
+    DeletedInput(InputVersion),
+    /// The directory was created in the project for the task's outputs. Since batch format 7.
+    CreatedDirectory,
+}
+
+/// The version of a file that a task received.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct InputVersion {
+    /// `None` if an agent on this machine copied the input without hashing it.
+    pub content: Option<CommittedContent>,
+    /// `None` unless this is a regular file.
+    pub size_and_mtime: Option<(u64, i64)>,
 }
 
 /// The metadata of a file version.
@@ -160,32 +173,35 @@ pub struct FileAttributes {
 }
 
 /// A way in which an output path may differ from the result of a local run.
+///
+/// The variants are stored by position. Only batch formats up to 6 have those that are marked as old.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum OutputCaveat {
-    /// Several independent tasks wrote the path, and only one version is retained.
+    /// Several independent tasks wrote the path, and the modes or symlink targets of their versions differ.
     MultipleWriters,
-    /// The task deleted the path, but the local file was not deleted.
+    /// The task deleted the path.
     Deleted,
-    /// The path is a declared output, but the task only received it as an input and did not write it.
+    /// Old: the path is a declared output that the task did not write.
     NotWritten,
-    /// The path is the glob pattern of a declared output directory that already existed, or of an optional output that
-    /// was left out, so it may also match older files.
+    /// Old: the path is the glob of a declared output that may also match older files.
     MayMatchOldFiles,
-    /// The path is an output of an upstream task, and the user edited it before this task received it.
+    /// Old: the user edited this output of a predecessor before the task received it.
     Edited,
-    /// The path is a cache directory in which independent upstream tasks have changed the same files.
+    /// Old: the path is a cache directory in which independent predecessors have changed the same files.
     ContestedCache,
     /// The output replaced an executable file that was not an input of the task. The new file is not executable,
     /// locally or in dependent tasks.
     NotExecutable,
     /// The task set the file's mode, and a local run might have produced a different mode.
     UncertainMode,
-    /// The task got this file, which matches a declared output of the batch, but no predecessor had produced it.
+    /// Old: the task got this file, which matches a declared output, but no predecessor had produced it.
     OldInput,
-    /// Like [`Self::OldInput`], for a file that only a job without declared outputs could produce.
+    /// Old: the task got this file, which a job without declared outputs could have produced.
     PossiblyOldInput,
-    /// Several directories or globs among the task's inputs have different files for this path in the task directory.
+    /// Old: several directories or globs among the task's inputs have different files for this task path.
     ContestedInput,
+    /// The task and an independent one have appended the same bytes to their copies, so the file has them only once.
+    LostAppend,
 }
 
 impl OutputNoteKind {

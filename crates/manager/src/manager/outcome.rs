@@ -52,6 +52,7 @@ impl Manager {
             | ToManager::Transfers(_)
             | ToManager::Drained
             | ToManager::WorkersStopped
+            | ToManager::ResultsLost { .. }
             | ToManager::HeldAttempts { .. }
             | ToManager::LeftoverProcesses { .. }
             | ToManager::ReplicaOutput { .. }

@@ -70,16 +70,7 @@ impl OutputBackups {
             project.edited_outputs.get(local_path).is_some_and(is_current)
         };
         if !project.is_on_host() && (*may_hold_user_data || is_edited_output()) {
-            // Mirror the path below `replaced/`: `/data/a.txt` becomes `replaced/data/a.txt`. A path such as `../a.txt`
-            // cannot be mirrored, so its absolute form is used.
-            let path_to_mirror = if local_path.as_path().starts_with("..") {
-                &fs::canonicalize(parent_dir(resolved_path))?.join(resolved_path.file_name().unwrap_or_default())
-            } else {
-                local_path.as_path()
-            };
-            let relative_components =
-                path_to_mirror.components().filter(|component| matches!(component, Component::Normal(_)));
-            let backup_path = self.batch_dir.join(REPLACED_DIR).join(relative_components.collect::<PathBuf>());
+            let backup_path = self.backup_path(local_path, resolved_path)?;
             link_or_copy(resolved_path, &backup_path)?;
             lock(&self.unsynced_paths).push(backup_path);
         }
@@ -99,6 +90,18 @@ impl OutputBackups {
             lock(&self.unsynced_paths).extend(stored_path);
         }
         Ok(())
+    }
+
+    /// Mirrors a path below [`REPLACED_DIR`]: `/data/a.txt` becomes `replaced/data/a.txt`. A path such as `../a.txt`
+    /// cannot be mirrored, so its absolute form is used.
+    pub(super) fn backup_path(&self, local_path: &LocalPath, resolved_path: &Path) -> io::Result<PathBuf> {
+        let path_to_mirror = if local_path.as_path().starts_with("..") {
+            &fs::canonicalize(parent_dir(resolved_path))?.join(resolved_path.file_name().unwrap_or_default())
+        } else {
+            local_path.as_path()
+        };
+        let components = path_to_mirror.components().filter(|component| matches!(component, Component::Normal(_)));
+        Ok(self.batch_dir.join(REPLACED_DIR).join(components.collect::<PathBuf>()))
     }
 
     /// Removes the backups that are hard links to `file`, after its replacement was abandoned. They would otherwise

@@ -8,8 +8,8 @@
 //! A *main file* and its [`companions`], such as the database `a.db` and its journal `a.db-wal`, are valid only
 //! together. If one of them conflicts, all of them are saved under other names.
 
-use std::collections::BTreeMap;
-use std::fs::Metadata;
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::{File, Metadata};
 use std::iter;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
@@ -17,7 +17,7 @@ use std::path::Path;
 
 use titan_blobs::database::{is_database, log_suffixes};
 use titan_config::paths::resolve_path;
-use titan_manager::journal::{CommittedContent, OutputNoteKind};
+use titan_manager::journal::{CommittedContent, OutputCaveat, OutputNoteKind};
 use titan_platform::fs::has_writer;
 use titan_platform::timestamps;
 use titan_proto::files::LocalPath;
@@ -26,8 +26,8 @@ use titan_proto::id::TaskId;
 use super::backup::ReplacedFile;
 use super::modes::ModeChange;
 use super::replace::FileObservation;
-use super::{Committer, OutputDeclaration, StagedFile};
-use crate::files::contents::content_at;
+use super::{ChangeSet, Committer, OutputDeclaration, StagedFile};
+use crate::files::contents::{content_at, hash_range};
 use crate::files::listing::{FileStamp, mtime_ns};
 use crate::files::{FileAuthor, companions};
 
@@ -40,8 +40,8 @@ pub(super) enum CommitDecision {
     /// Move the staged file to its destination.
     MoveToDestination {
         replaced_file: Option<ReplacedFile>,
-        /// Whether to warn the user that an independent task also wrote this path, even though there is no conflict.
-        needs_multiple_writers_warning: bool,
+        /// How the result may differ from a local run, because an independent task has written the same content.
+        caveat: Option<OutputCaveat>,
         /// The journals of the replaced database. They must be removed, because they would corrupt the new database.
         stale_db_journals: Vec<ReplacedFile>,
     },
@@ -67,6 +67,7 @@ pub(super) struct ConflictResolver<'a> {
     staged_files: &'a [StagedFile],
     staged_content_by_path: BTreeMap<&'a [u8], CommittedContent>,
     input_versions: &'a BTreeMap<LocalPath, TaskInputVersion>,
+    appended_paths: &'a BTreeSet<LocalPath>,
     /// The content of each staged file that has been moved to its destination, by device and inode.
     ///
     /// This detects two output paths that refer to the same local file. The content is compared as well, because file
@@ -154,8 +155,7 @@ impl<'a> ConflictResolver<'a> {
         committer: &'a Committer,
         task: TaskId,
         file_name_label: String,
-        staged_files: &'a [StagedFile],
-        input_versions: &'a BTreeMap<LocalPath, TaskInputVersion>,
+        ChangeSet { staged_files, input_versions, appended_paths, .. }: &'a ChangeSet,
     ) -> Self {
         let staged_content_by_path = staged_files.iter().map(|file| (&file.local_path[..], file.content)).collect();
         Self {
@@ -165,6 +165,7 @@ impl<'a> ConflictResolver<'a> {
             staged_files,
             staged_content_by_path,
             input_versions,
+            appended_paths,
             moved_content_by_inode: BTreeMap::new(),
             conflicts_by_main_file: BTreeMap::new(),
         }
@@ -293,9 +294,9 @@ impl<'a> ConflictResolver<'a> {
 
     /// Returns the decision for a file, considering only its own destination.
     fn decide_without_companions(&self, file: &StagedFile) -> CommitDecision {
-        let move_decision = |replaced_file, needs_multiple_writers_warning| CommitDecision::MoveToDestination {
+        let move_decision = |replaced_file, caveat| CommitDecision::MoveToDestination {
             replaced_file,
-            needs_multiple_writers_warning,
+            caveat,
             stale_db_journals: Vec::new(),
         };
         let describe_replaced_file = |version, may_hold_user_data| {
@@ -308,7 +309,10 @@ impl<'a> ConflictResolver<'a> {
         };
         // If the destination is a directory, the rename will report the error.
         let Some(metadata) = file.destination.symlink_metadata().ok().filter(|metadata| !metadata.is_dir()) else {
-            return move_decision(None, false);
+            // An unchanged input must not undo a deletion that an earlier run of this batch has applied.
+            let is_deleted = file.content.is_unchanged()
+                && self.committer.versions.lock().writers(&file.local_path).next().is_some();
+            return if is_deleted { CommitDecision::Discard } else { move_decision(None, None) };
         };
         let input_version =
             self.input_versions.get(&file.local_path).copied().or_else(|| TaskInputVersion::from_unchanged_input(file));
@@ -340,7 +344,7 @@ impl<'a> ConflictResolver<'a> {
                 && metadata.len() > 0
                 && timestamps::can_miss_writes(&file.destination)
                 && content_at(&file.destination).ok() != Some(file.content);
-            return move_decision(describe_replaced_file(None, may_have_hidden_edit), false);
+            return move_decision(describe_replaced_file(None, may_have_hidden_edit), None);
         }
         let existing_file = self.inspect_existing_file(&file.local_path, &file.destination, metadata);
         let existing_is_symlink = existing_file.metadata.is_symlink();
@@ -364,29 +368,36 @@ impl<'a> ConflictResolver<'a> {
         } else if has_same_content && existing_file.is_in_use {
             CommitDecision::Discard
         } else if has_same_content {
-            // Identical files do not conflict. But if an independent task wrote the existing file, a sequential local
-            // run could give another result: this task might have appended to the file or changed its mode.
-            let task_may_have_appended =
-                !existing_is_symlink && existing_file.metadata.len() > 0 && existing_file.matches_input != Some(true);
-            let has_different_mode = file
-                .temp_path
-                .symlink_metadata()
-                .is_ok_and(|staged_metadata| staged_metadata.mode() != existing_file.metadata.mode());
-            let needs_multiple_writers_warning =
-                is_from_independent_task && (task_may_have_appended || has_different_mode);
-            move_decision(
-                committed_version.and_then(|_| describe_replaced_file(committed_version, false)),
-                needs_multiple_writers_warning,
-            )
+            let caveat = if is_from_independent_task { self.compare_identical(file, &existing_file) } else { None };
+            let replaced_version =
+                if committed_version.is_some() { describe_replaced_file(committed_version, false) } else { None };
+            move_decision(replaced_version, caveat)
         } else if existing_is_symlink && has_compatible_type && existing_file.conflicting_task().is_some() {
             // A symlink such as `latest` may replace another task's symlink, because that loses no data.
-            move_decision(None, is_from_independent_task)
+            move_decision(None, is_from_independent_task.then_some(OutputCaveat::MultipleWriters))
         } else if existing_file.is_replaceable() && (has_compatible_type || !may_hold_user_data) {
             let needs_backup = file.declaration == OutputDeclaration::Undeclared || existing_file.may_be_lost_output;
-            move_decision(describe_replaced_file(committed_version, may_hold_user_data && needs_backup), false)
+            move_decision(describe_replaced_file(committed_version, may_hold_user_data && needs_backup), None)
         } else {
             self.conflict_decision(file, &file.local_path, existing_file.conflicting_task())
         }
+    }
+
+    /// Returns how a sequential local run could give another result, although an independent task wrote the same content.
+    fn compare_identical(&self, file: &StagedFile, existing_file: &ExistingFile) -> Option<OutputCaveat> {
+        let staged_metadata = file.temp_path.symlink_metadata().ok()?;
+        let has_appended = match self.input_versions.get(&file.local_path) {
+            Some(TaskInputVersion { size_and_mtime: Some((size_bytes, _)), content, .. }) => {
+                let start = || hash_range(&File::open(&file.temp_path)?, 0..*size_bytes);
+                let starts_with_input = || content.is_none_or(|content| start().ok() == content.blob());
+                staged_metadata.len() > *size_bytes && starts_with_input()
+            }
+            _ => staged_metadata.len() > 0 && self.appended_paths.contains(&file.local_path),
+        };
+        if has_appended && staged_metadata.is_file() {
+            return Some(OutputCaveat::LostAppend);
+        }
+        (staged_metadata.mode() != existing_file.metadata.mode()).then_some(OutputCaveat::MultipleWriters)
     }
 
     /// Returns `true` if the task wrote a transaction log of `file`, such as `a.db-wal` for `a.db`.

@@ -6,11 +6,12 @@
 //! A task's *successors* are the tasks that depend on it. They may receive its files as inputs, from the project or
 //! from the *version store*, which holds saved file versions in the batch directory.
 //!
-//! A *caveat* is a warning for the user that a path may differ from what running the task locally would have produced.
+//! A *caveat* tells the user that a path may differ from what running the task locally would have produced.
 //!
 //! - `unpack`: turns a command's result into a [`ChangeSet`].
 //! - `conflicts`: decides what happens to a file whose destination already exists.
 //! - `modes`: computes the permissions of outputs.
+//! - `removal`: moves the files that tasks have deleted, and the old contents of output directories, to the backup.
 //! - `temporary`: removes temporary outputs.
 //! - `backup`: saves the files that are replaced.
 //! - `replace`: renames a file into place, unless the destination is edited concurrently.
@@ -18,6 +19,7 @@
 mod backup;
 mod conflicts;
 mod modes;
+mod removal;
 mod replace;
 mod temporary;
 #[cfg(test)]
@@ -37,10 +39,12 @@ use titan_fs::temp_files::{TempFileRegistry, sibling_temp_path};
 use titan_fs::{error_with_path, parent_dir};
 use titan_manager::journal::entry::MAX_ENTRY_FILES;
 use titan_manager::journal::{
-    CommittedContent, CommittedFile, JobDisplayInfo, JournalEntry, OutputCaveat, OutputNote, OutputNoteKind,
+    CommittedContent, CommittedFile, InputVersion, JobDisplayInfo, JournalEntry, OutputCaveat, OutputNote,
+    OutputNoteKind,
 };
 use titan_proto::files::{BlobId, LocalPath};
 use titan_proto::id::{JobId, TaskId};
+use titan_spec::batch::OldOutputs;
 use titan_store::dir::BatchDir;
 use titan_store::journal::BatchJournal;
 use titan_store::retained_files::file_label;
@@ -91,6 +95,9 @@ pub struct ProjectContext {
     pub is_detached_download: bool,
     /// The hashes of the outputs that the user had edited before the batch started, by local path.
     pub edited_outputs: BTreeMap<LocalPath, BlobId>,
+    /// The old outputs that leave a directory when their job writes it again.
+    pub old_outputs: OldOutputs,
+    pub jobs_with_immediate_deletions: BTreeSet<JobId>,
 }
 
 impl ProjectContext {
@@ -113,6 +120,8 @@ pub struct ChangeSet {
     journal_only_entries: Vec<CommittedFile>,
     /// For each input that the task changed or deleted, the version that it received.
     input_versions: BTreeMap<LocalPath, TaskInputVersion>,
+    /// The local paths that the task's script appends to.
+    appended_paths: BTreeSet<LocalPath>,
     /// Additional facts to journal, such as caveats and file attributes, each with the local path that it is about.
     pub notes: Vec<(LocalPath, OutputNoteKind)>,
 }
@@ -153,6 +162,13 @@ pub struct CommitOutcome {
     pub notes: Vec<(LocalPath, OutputNoteKind)>,
 }
 
+impl ChangeSet {
+    fn add_deletion(&mut self, path: &LocalPath, version: InputVersion) {
+        self.notes.push((path.clone(), OutputNoteKind::DeletedInput(version)));
+        self.notes.push((path.clone(), OutputNoteKind::Caveat(OutputCaveat::Deleted)));
+    }
+}
+
 impl CommitOutcome {
     /// Returns `true` if every output was committed at its own path: none was saved under another name, or blocked by
     /// an existing file.
@@ -186,9 +202,12 @@ impl Committer {
     ) -> io::Result<CommitOutcome> {
         let mut unpacker = unpack::ResultUnpacker::new(self, task, task_files);
         let outcome = unpacker.unpack(result).and_then(|changes| self.commit_changes(task, changes));
-        outcome
-            .and_then(|outcome| unpacker.finish_directories().map(|()| outcome))
-            .inspect_err(|_| unpacker.roll_back())
+        let finish = |outcome| {
+            self.remove_old_contents(task, task_files, &outcome)?;
+            self.apply_immediate_deletions(task, &outcome)?;
+            unpacker.finish_directories().map(|()| outcome)
+        };
+        outcome.and_then(finish).inspect_err(|_| unpacker.roll_back())
     }
 
     /// Commits a task's result from an earlier batch. Restores any of its files that another task has overwritten.
@@ -198,16 +217,12 @@ impl Committer {
         reused_result: &ReusedResult,
         task_files: &TaskFiles,
     ) -> io::Result<CommitOutcome> {
-        // Warn that each declared output directory may also contain older files. The earlier task's caveats are not
-        // enough, because they omit this warning if that task created the directory.
-        let declared_outputs = task_files.declared_outputs().iter();
-        let existing_output_dirs =
-            declared_outputs.filter(|output| resolve_path(&self.project.root, output.declared_path()).is_dir());
-        let directory_caveats =
-            existing_output_dirs.map(|output| (output.local_glob(), OutputCaveat::MayMatchOldFiles));
-        let caveats = reused_result.caveats.iter().cloned().chain(directory_caveats);
-        let notes = caveats.map(|(path, caveat)| (path, OutputNoteKind::Caveat(caveat))).collect();
-        let mut changes = ChangeSet { notes, ..ChangeSet::default() };
+        let mut changes = ChangeSet::default();
+        for path in &reused_result.deleted_paths {
+            // The task would get the same files as last time, and so would delete this version.
+            let content = content_at(&resolve_path(&self.project.root, path)).ok();
+            changes.add_deletion(path, InputVersion { content, size_and_mtime: None });
+        }
         for &ReusedFile { ref file, attributes, ref state } in &reused_result.files {
             let local_path = file.path.clone();
             let prefix_len = file.prefix_len;
@@ -245,17 +260,20 @@ impl Committer {
                 declaration: OutputDeclaration::ByName,
             });
         }
-        self.commit_changes(task, changes)
+        let outcome = self.commit_changes(task, changes)?;
+        self.remove_old_contents(task, task_files, &outcome)?;
+        self.apply_immediate_deletions(task, &outcome)?;
+        Ok(outcome)
     }
 
     /// Renames the staged files into place. An error before the first rename leaves all old files intact.
-    pub fn commit_changes(&self, task: TaskId, changes: ChangeSet) -> io::Result<CommitOutcome> {
-        let ChangeSet { staged_files, journal_only_entries, input_versions, notes } = changes;
-        let mut outcome = CommitOutcome { files: journal_only_entries, notes };
+    pub fn commit_changes(&self, task: TaskId, mut changes: ChangeSet) -> io::Result<CommitOutcome> {
+        let (files, notes) = (std::mem::take(&mut changes.journal_only_entries), std::mem::take(&mut changes.notes));
+        let (mut outcome, staged_files) = (CommitOutcome { files, notes }, &changes.staged_files);
         let mut commit_staged_files = || {
             sync_files(staged_files.iter().filter(|file| !file.content.is_symlink()).map(|file| &file.temp_path))?;
             let label = file_label(&self.batch_id, &self.project.job_display_info, task);
-            let mut resolver = ConflictResolver::new(self, task, label, &staged_files, &input_versions);
+            let mut resolver = ConflictResolver::new(self, task, label, &changes);
             for (file, planned_decision) in staged_files.iter().zip(resolver.plan_all_files()) {
                 let add_path_to_error = |error| error_with_path(file.local_path.as_path(), &error);
                 self.store_version_for_successors(task, file.content, &file.temp_path).map_err(add_path_to_error)?;
@@ -267,7 +285,7 @@ impl Committer {
             sync_parent_dirs(staged_files.iter().map(|file| &file.destination))
         };
         commit_staged_files().inspect_err(|_| {
-            for file in &staged_files {
+            for file in staged_files {
                 self.discard_temp_file(&file.temp_path);
             }
         })?;
@@ -290,7 +308,7 @@ impl Committer {
                 }
                 fs::remove_file(&file.temp_path)?;
             }
-            CommitDecision::MoveToDestination { replaced_file, needs_multiple_writers_warning, stale_db_journals } => {
+            CommitDecision::MoveToDestination { replaced_file, caveat, stale_db_journals } => {
                 let files_to_back_up = || stale_db_journals.iter().chain(&replaced_file);
                 for old_file in files_to_back_up() {
                     self.backups.save_before_replacement(&self.project, old_file)?;
@@ -311,8 +329,8 @@ impl Committer {
                         content: CommittedContent::Deleted,
                     });
                 }
-                if needs_multiple_writers_warning {
-                    outcome.notes.push((committed_path.clone(), OutputNoteKind::Caveat(OutputCaveat::MultipleWriters)));
+                if let Some(caveat) = caveat {
+                    outcome.notes.push((committed_path.clone(), OutputNoteKind::Caveat(caveat)));
                 }
             }
             CommitDecision::SaveUnderOtherName { saved_as, conflicting_path, other_task } => {

@@ -243,7 +243,7 @@ mod tests {
         let reads = Vec::from_iter((outputs == ["**"]).then_some(titan_spec::batch::Read::Project));
         let outputs =
             outputs.iter().map(|text| DeclaredOutput::new(text.as_bytes(), text.contains('*')).unwrap()).collect();
-        let mut output_check = OutputCheck::new(&TaskFiles { reads, outputs }).unwrap();
+        let mut output_check = OutputCheck::new(&TaskFiles { reads, outputs, ..TaskFiles::default() }).unwrap();
         for chunk in stream.concat().chunks(3) {
             output_check.push(chunk);
         }

@@ -12,7 +12,7 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::sync::{Arc, Mutex, OnceLock};
 
-use titan_manager::journal::CommittedContent;
+use titan_manager::journal::{CommittedContent, InputVersion};
 use titan_platform::sync::lock;
 use titan_proto::codec;
 use titan_proto::files::{BlobId, ContentSource, FileEntry, FileEntryKind, parent_dirs};
@@ -25,7 +25,7 @@ use super::InputError;
 use super::digest::FileDigest;
 use super::hash_cache::HashCache;
 use super::implied_dirs::is_occupied;
-use super::listing::{FileStamp, InputFile, InputFileKind};
+use super::listing::{FileStamp, InputFile, InputFileKind, mtime_ns};
 
 /// A set of input files in the form that an agent receives, with the local sources of their contents.
 #[derive(Debug, Default)]
@@ -43,6 +43,8 @@ pub struct InputListing {
     pub identity: BlobId,
     /// The path and digest of each input. Empty unless `--reuse` needs them.
     pub digests: Vec<(Vec<u8>, FileDigest)>,
+    /// The sorted paths of the external symlinks that dangle locally. Set only for shared inputs.
+    pub dangling_links: Vec<Vec<u8>>,
     /// The cached result of [`Self::encoded_entries`].
     pub(crate) encoded_entries: OnceLock<Option<(BlobId, Arc<[u8]>)>>,
 }
@@ -348,6 +350,14 @@ impl BlobSource {
             open_if_unchanged(&self.path, self.stamp)?;
         }
         Ok(buffer)
+    }
+}
+
+/// Returns `true` if the file at `path` is the version that a task received. `metadata` is that of the file.
+pub(crate) fn is_version(path: &Path, metadata: &fs::Metadata, received: InputVersion) -> bool {
+    match received.content {
+        Some(content) => content_at(path).is_ok_and(|current| current == content),
+        None => received.size_and_mtime == Some((metadata.len(), mtime_ns(metadata))),
     }
 }
 

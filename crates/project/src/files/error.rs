@@ -29,8 +29,26 @@ pub enum InputError {
          at run time, add their directory to the job's inputs"
     )]
     NotUploaded(String),
-    #[error("input '{0}' is a temporary output that no longer exists; run the batch file again with --reuse")]
-    AbsentTemporary(String),
+    #[error("input '{0}' is an output that no longer exists; run the batch file again with --reuse")]
+    AbsentOutput(String),
+    #[error(
+        "input '{0}' has been changed or removed since its task wrote it; to use your edit, resume with --retry-failed \
+         --inputs new; to write the file again, delete it and resume with --retry-failed"
+    )]
+    EditedOutput(String),
+    #[error(
+        "'{0}' is left from an earlier run, and no task that this one waits for has written it; remove it, or wait for \
+         a task that writes it; to use it as it is, set accumulate = true"
+    )]
+    OldOutput(String),
+    #[error(
+        "several tasks that this one waits for have changed '{0}' independently; declare the outputs that it needs from \
+         them, or give each its own file"
+    )]
+    ContestedOutput(String),
+    /// All files of a required input are hidden. This is the first of them.
+    #[error("input '{}' is from an earlier run", .0.display())]
+    Hidden(PathBuf),
     #[error("input '{0}' does not match any file on the local machine")]
     UnmatchedGlob(String),
     #[error(
@@ -45,7 +63,7 @@ pub enum InputError {
     #[error(
         "input '{link}' is a symlink to '{target}', which is outside the uploaded files; to send its target, declare the symlink by name or with a glob"
     )]
-    ExternalSymlink { link: String, target: String },
+    UnsentTarget { link: String, target: String },
     #[error("input '{}' changed during the upload", printable_path(path_to_bytes(.0)))]
     ChangedDuringUpload(PathBuf),
     #[error(transparent)]
@@ -86,12 +104,12 @@ impl InputError {
         }
     }
 
-    /// Returns `true` if two inputs have the same path in the task directory.
+    /// Returns `true` if the task would get two files at the same path, however often it is retried.
     pub fn is_collision(&self) -> bool {
         if let Self::Snapshot(error) = self {
             error.is_collision()
         } else {
-            matches!(self, Self::SameDestination { .. })
+            matches!(self, Self::SameDestination { .. } | Self::ContestedOutput(_))
         }
     }
 

@@ -7,9 +7,8 @@
 //!   `/mnt/data/in/a.csv` if `/data` links to `/mnt/data`.
 //! - The *task path* is the file's path in the task's working directory. It omits the part before `/./`: `in/a.csv`.
 //!
-//! A symlink that is declared directly is followed. A symlink inside a declared directory is sent as a symlink. It is
-//! *external* if its target is outside the task directory, which is an error except for the inputs that all tasks of a
-//! job share.
+//! A symlink that is declared directly is followed. A symlink inside a declared directory is sent as a symlink, and
+//! [`links`](super::links) checks its target.
 //!
 //! Other processes may write to the directories during a scan. Titan's own temporary output files are therefore
 //! skipped, and the scan restarts if a file disappears after it was *discovered* (found in a directory or through a
@@ -39,6 +38,7 @@ use titan_spec::paths::{DeclaredInput, path_from_bytes, printable_path};
 
 use super::InputError;
 use super::companions::existing_journals;
+use super::contents::content_at;
 
 /// The file system's assumed timestamp resolution, if a file's `ctime` has a sub-millisecond part. Two writes that are
 /// closer together than the resolution can get the same timestamp.
@@ -75,18 +75,10 @@ pub struct FileStamp {
     pub(crate) ctime_ns: i64,
 }
 
-/// How to handle a symlink whose target is outside the task directory.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum ExternalSymlinkPolicy {
-    Reject,
-    /// Send the symlink with an absolute target, which may exist on the host too.
-    Preserve,
-}
-
 impl InputFile {
     /// Creates an input file from `metadata`, reading the target if it is a symlink. Returns `None` for a special file,
     /// such as a socket.
-    pub(super) fn new(task_path: TaskPath, local_path: PathBuf, metadata: &Metadata) -> io::Result<Option<Self>> {
+    pub(crate) fn new(task_path: TaskPath, local_path: PathBuf, metadata: &Metadata) -> io::Result<Option<Self>> {
         let kind = if metadata.is_dir() {
             InputFileKind::Directory
         } else if metadata.is_symlink() {
@@ -163,35 +155,20 @@ const RESCAN_DELAY: Duration = Duration::from_millis(5);
 /// Lists all files that `inputs` refer to, deduplicated and sorted by task path, so that each directory precedes its
 /// contents.
 ///
-/// Fails if an input is missing or cannot be uploaded, or if two named inputs have the same task path.
+/// Fails if an input is missing or cannot be uploaded, or if two inputs have different files for one task path.
 pub fn list<'i>(
     root: &Path,
     inputs: impl IntoIterator<Item = &'i DeclaredInput>,
 ) -> Result<Vec<InputFile>, InputError> {
-    scan(root, &Vec::from_iter(inputs.into_iter().cloned()), &|_| false).map(|scan| scan.files)
+    scan(root, &Vec::from_iter(inputs.into_iter().cloned()), &|_| false)
 }
 
-/// The result of listing inputs.
-pub struct InputScan {
-    pub files: Vec<InputFile>,
-    /// The task paths at which several directories or globs have different files. The last declaration wins.
-    pub contested_paths: Vec<TaskPath>,
-}
-
-/// Selects the local paths that a scan skips.
+/// Selects the local paths that a scan skips. A directory is skipped only if all of its contents are.
 type PathFilter<'a> = &'a dyn Fn(&Path) -> bool;
 
-/// Like [`list`], with the contested paths, and without the hidden ones.
-pub fn scan(root: &Path, inputs: &[DeclaredInput], is_hidden: PathFilter<'_>) -> Result<InputScan, InputError> {
-    retry_scan(|| scan_once(root, inputs, is_hidden, ExternalSymlinkPolicy::Reject))
-}
-
-/// Like [`list`], but accepts external symlinks. Used for the inputs that all tasks of a job share.
-pub(crate) fn list_allowing_external_symlinks(
-    root: &Path,
-    inputs: &[DeclaredInput],
-) -> Result<Vec<InputFile>, InputError> {
-    retry_scan(|| scan_once(root, inputs, &|_| false, ExternalSymlinkPolicy::Preserve)).map(|scan| scan.files)
+/// Like [`list`], without the hidden paths. Fails if a required input has no others.
+pub fn scan(root: &Path, inputs: &[DeclaredInput], is_hidden: PathFilter<'_>) -> Result<Vec<InputFile>, InputError> {
+    retry_scan(|| scan_once(root, inputs, is_hidden))
 }
 
 /// Like [`scan`], but returns only the files that are present in two scans `scan_interval` apart.
@@ -202,12 +179,12 @@ pub fn scan_without_transient_files(
     inputs: &[DeclaredInput],
     is_hidden: PathFilter<'_>,
     scan_interval: Duration,
-) -> Result<InputScan, InputError> {
+) -> Result<Vec<InputFile>, InputError> {
     let initial_paths: BTreeSet<TaskPath> =
-        scan(root, inputs, is_hidden)?.files.into_iter().map(|file| file.task_path).collect();
+        scan(root, inputs, is_hidden)?.into_iter().map(|file| file.task_path).collect();
     thread::sleep(scan_interval);
     let mut current = scan(root, inputs, is_hidden)?;
-    current.files.retain(|file| initial_paths.contains(&file.task_path));
+    current.retain(|file| initial_paths.contains(&file.task_path));
     Ok(current)
 }
 
@@ -238,41 +215,37 @@ pub fn resolve_inputs(root: &Path, inputs: &[DeclaredInput]) -> Result<Vec<PathB
         .collect())
 }
 
-fn scan_once(
-    root: &Path,
-    inputs: &[DeclaredInput],
-    is_hidden: PathFilter<'_>,
-    symlink_policy: ExternalSymlinkPolicy,
-) -> Result<InputScan, InputError> {
-    let mut walker =
-        InputWalker { is_hidden, symlink_policy, files: BTreeMap::new(), contested_paths: BTreeSet::new() };
+fn scan_once(root: &Path, inputs: &[DeclaredInput], is_hidden: PathFilter<'_>) -> Result<Vec<InputFile>, InputError> {
+    let mut walker = InputWalker { is_hidden, files: BTreeMap::new() };
     for input in inputs {
-        for matched_path in find_matched_paths(root, input)? {
-            let task_path = input.task_path_of_match(&matched_path);
+        let matched_paths = find_matched_paths(root, input)?;
+        let mut has_visible_match = false;
+        for matched_path in &matched_paths {
+            let task_path = input.task_path_of_match(matched_path);
             // A symlink that the user declared directly is followed.
-            let canonical_path = fs::canonicalize(resolve_path(root, &matched_path));
+            let canonical_path = fs::canonicalize(resolve_path(root, matched_path));
             let canonical_path =
-                canonical_path.map_err(|error| to_input_error(&matched_path, error, input.pattern.is_glob()))?;
+                canonical_path.map_err(|error| to_input_error(matched_path, error, input.pattern.is_glob()))?;
             for (suffix, db_journal) in existing_journals(&canonical_path) {
                 // A database is sent with its journal files, such as `a.db-wal`. Those can disappear at any time, so
                 // treat them as discovered: a missing one then restarts the scan instead of failing it.
                 walker.add_recursively(
                     &db_journal,
-                    &LocalPath::new([&matched_path, suffix].concat()),
+                    &LocalPath::new([matched_path, suffix].concat()),
                     TaskPath::new([&task_path, suffix].concat()),
                     /* was_discovered */ true,
                 )?;
             }
-            walker.add_recursively(
-                &canonical_path,
-                &matched_path,
-                task_path,
-                /* was_discovered */ input.pattern.is_glob(),
-            )?;
+            let was_discovered = input.pattern.is_glob();
+            has_visible_match |= walker.add_recursively(&canonical_path, matched_path, task_path, was_discovered)?;
+            // A glob also matches a symlink whose target is hidden.
+            has_visible_match |= was_discovered && !is_hidden(matched_path.as_path());
+        }
+        if !has_visible_match && !input.is_optional() {
+            return Err(InputError::Hidden(matched_paths[0].as_path().to_owned()));
         }
     }
-    let files = walker.files.into_values().map(|(file, _)| file).collect();
-    Ok(InputScan { files, contested_paths: walker.contested_paths.into_iter().collect() })
+    Ok(walker.files.into_values().map(|found| found.file).collect())
 }
 
 /// Returns the number of regular files in `files`, and their total size.
@@ -315,78 +288,69 @@ fn find_matched_paths(root: &Path, input: &DeclaredInput) -> Result<Vec<LocalPat
 /// Collects the files of one scan.
 struct InputWalker<'a> {
     is_hidden: PathFilter<'a>,
-    symlink_policy: ExternalSymlinkPolicy,
-    /// The files found so far, by task path, each with its matched path if it was declared directly.
-    files: BTreeMap<TaskPath, (InputFile, Option<LocalPath>)>,
-    contested_paths: BTreeSet<TaskPath>,
+    files: BTreeMap<TaskPath, FoundFile>,
+}
+
+struct FoundFile {
+    file: InputFile,
+    matched_path: LocalPath,
+    /// Whether the path came from a directory listing or a glob, rather than being declared directly.
+    was_discovered: bool,
 }
 
 impl InputWalker<'_> {
-    /// Adds `path` and, recursively, its contents.
-    ///
-    /// `was_discovered` is set if the path came from a directory listing or a glob, rather than being declared
-    /// directly.
+    /// Adds `path` and, recursively, its contents. Returns `false` if all of that is hidden.
     fn add_recursively(
         &mut self,
         path: &Path,
         matched_path: &LocalPath,
         task_path: TaskPath,
         was_discovered: bool,
-    ) -> Result<(), InputError> {
-        if (self.is_hidden)(path) || (self.is_hidden)(matched_path.as_path()) {
-            return Ok(());
-        }
+    ) -> Result<bool, InputError> {
         let to_error = |error| to_input_error(matched_path, error, was_discovered);
         let metadata = fs::symlink_metadata(path).map_err(to_error)?;
-        let Some(file) = InputFile::new(task_path, path.to_owned(), &metadata).map_err(to_error)? else {
-            return Err(InputError::SpecialFile(printable_path(matched_path)));
-        };
-        if self.symlink_policy == ExternalSymlinkPolicy::Reject && file.is_external_symlink() {
-            let link = printable_path(matched_path);
-            let target = printable_path(fs::read_link(path).map_err(to_error)?.as_os_str().as_bytes());
-            return Err(InputError::ExternalSymlink { link, target });
-        }
-        if file.kind == InputFileKind::Directory {
+        let mut is_visible = !(self.is_hidden)(path) && !(self.is_hidden)(matched_path.as_path());
+        if metadata.is_dir() {
             for entry in fs::read_dir(path).map_err(to_error)? {
                 let name = entry.map_err(to_error)?.file_name();
                 if !is_temp_file_name(name.as_bytes()) {
-                    self.add_recursively(
+                    is_visible |= self.add_recursively(
                         &path.join(&name),
                         &matched_path.join(name.as_bytes()),
-                        file.task_path.join(name.as_bytes()),
+                        task_path.join(name.as_bytes()),
                         /* was_discovered */ true,
                     )?;
                 }
             }
         }
         // An empty task path stands for the task directory itself, which needs no entry.
-        if file.task_path.is_empty() {
-            return Ok(());
+        if is_visible && !task_path.is_empty() {
+            let file = InputFile::new(task_path, path.to_owned(), &metadata).map_err(to_error)?;
+            let file = file.ok_or_else(|| InputError::SpecialFile(printable_path(matched_path)))?;
+            self.insert(FoundFile { file, matched_path: matched_path.clone(), was_discovered })?;
         }
-        self.insert(file, (!was_discovered).then(|| matched_path.clone()))
+        Ok(is_visible)
     }
 
-    /// Adds one file. One that has a `name`, because it was declared directly, takes precedence over one without.
-    fn insert(&mut self, file: InputFile, name: Option<LocalPath>) -> Result<(), InputError> {
-        if let Some((earlier, earlier_name)) = self.files.get(&file.task_path) {
-            let are_directories = [earlier, &file].iter().all(|file| file.kind == InputFileKind::Directory);
-            let is_conflict = !are_directories && earlier.local_path != file.local_path;
-            match (earlier_name, &name) {
-                (Some(first), Some(second)) if is_conflict => {
-                    let [first, second, destination] = [&first[..], second, &file.task_path].map(printable_path);
-                    return Err(InputError::SameDestination { first, second, destination });
-                }
-                (Some(_), None) if !are_directories => return Ok(()),
-                (None, None) if is_conflict => {
-                    self.contested_paths.insert(file.task_path.clone());
-                }
-                (None, Some(_)) => {
-                    self.contested_paths.remove(&file.task_path);
-                }
-                _ => {}
+    /// Adds one file. One that was declared directly takes precedence over one that was discovered.
+    fn insert(&mut self, new: FoundFile) -> Result<(), InputError> {
+        if let Some(earlier) = self.files.get(&new.file.task_path) {
+            let are_directories = [earlier, &new].iter().all(|found| found.file.kind == InputFileKind::Directory);
+            let is_different_file = !are_directories && earlier.file.local_path != new.file.local_path;
+            let content = |found: &FoundFile| content_at(&found.file.local_path).ok();
+            let is_conflict = match (earlier.was_discovered, new.was_discovered) {
+                (false, false) => is_different_file,
+                (true, true) => is_different_file && content(earlier) != content(&new),
+                (false, true) if !are_directories => return Ok(()),
+                _ => false,
+            };
+            if is_conflict {
+                let paths = [&earlier.matched_path[..], &new.matched_path, &new.file.task_path];
+                let [first, second, destination] = paths.map(printable_path);
+                return Err(InputError::SameDestination { first, second, destination });
             }
         }
-        self.files.insert(file.task_path.clone(), (file, name));
+        self.files.insert(new.file.task_path.clone(), new);
         Ok(())
     }
 }
@@ -503,11 +467,27 @@ mod tests {
         assert_eq!(link.kind, InputFileKind::Symlink { target: b"c.txt".to_vec() });
         let files = list(root, &[literal("named")]).unwrap();
         assert!(matches!(files[0].kind, InputFileKind::File { .. }));
-        symlink("../../x", root.join("d/out")).unwrap();
-        let error = task_paths(root, literal("d")).unwrap_err();
-        assert_eq!(
-            error,
-            "input 'd/out' is a symlink to '../../x', which is outside the uploaded files; to send its target, declare the symlink by name or with a glob"
-        );
+    }
+
+    #[test]
+    fn symlink_needs_its_target_unless_it_dangles() {
+        let dir = sample_dir();
+        let link = dir.path().join("d/e/link");
+        for (target, is_accepted) in [
+            ("../c.txt", true),
+            ("..", true),
+            ("../../nowhere", true),
+            ("/nowhere", true),
+            ("../../b.txt", true),
+            ("../../a.txt", false),
+            (dir.path().join("a.txt").to_str().unwrap(), false),
+            ("/etc/passwd", false),
+        ] {
+            symlink(target, &link).unwrap();
+            let files = list(dir.path(), &[literal("d")]).unwrap();
+            let result = crate::files::links::require_targets(&files, &files, &|path| **path == *b"b.txt");
+            assert_eq!(result.is_ok(), is_accepted, "{target}");
+            fs::remove_file(&link).unwrap();
+        }
     }
 }

@@ -3,6 +3,7 @@
 //! # Layout
 //!
 //! - [`listing`]: expands declared inputs into files, directories and symlinks.
+//! - [`links`]: checks that the targets of symlinks are sent, and hashes those that stay outside.
 //! - [`implied_dirs`]: adds the parent directories of inputs and outputs.
 //! - [`project`]: lists a project directory for `--sync`.
 //! - [`credentials`]: refuses to send keys and passwords that the user has not named.
@@ -33,6 +34,7 @@ mod git;
 pub(crate) mod hash_cache;
 pub mod implied_dirs;
 mod inode_index;
+pub mod links;
 pub mod listing;
 pub mod output_catalog;
 pub mod output_tree;
@@ -41,8 +43,9 @@ pub mod project;
 pub(crate) mod version_file;
 pub(crate) mod version_index;
 
+use titan_proto::files::TaskPath;
 use titan_spec::batch::Read;
-use titan_spec::batch::reads::TaskChunk;
+use titan_spec::batch::reads::{TaskChunk, updated_patterns};
 use titan_spec::paths::{DeclaredInput, DeclaredOutput};
 
 pub use error::InputError;
@@ -54,6 +57,9 @@ pub struct TaskFiles {
     pub reads: Vec<Read>,
     /// The files that the task is expected to write.
     pub outputs: Vec<DeclaredOutput>,
+    /// The files that its script appends to.
+    pub appended_paths: Vec<TaskPath>,
+    pub checkpoint: Option<TaskPath>,
 }
 
 impl TaskFiles {
@@ -77,7 +83,7 @@ impl TaskFiles {
             | Read::Shared(_)
             | Read::Input(_)
             | Read::Chunk(_) => true,
-            Read::Stdin(_) | Read::Named(_) | Read::NamedInCopy(_) | Read::WorkingDirectory => false,
+            Read::Stdin(_) | Read::Named(_) | Read::WorkingDirectory => false,
         })
     }
 
@@ -99,6 +105,26 @@ impl TaskFiles {
     /// Returns `true` if one of the task's own inputs has the same path or glob as `output`.
     pub(crate) fn updates_in_place(&self, output: &DeclaredOutput) -> bool {
         self.names_input(output.local_pattern().text())
+    }
+
+    /// Returns `true` if the task declares the local `path` as both an input and an output.
+    pub(crate) fn updates(&self, path: &[u8]) -> bool {
+        updated_patterns(&self.reads, self.declared_outputs()).any(|pattern| pattern.covers_output(path))
+    }
+
+    /// Returns `true` if `output` is also a declared input, so that the task need not write it.
+    pub fn may_leave_unchanged(&self, output: &DeclaredOutput) -> bool {
+        updated_patterns(&self.reads, std::slice::from_ref(output)).next().is_some()
+            || self.inputs().any(|input| *input.task_path() == *output.pattern.text)
+    }
+
+    /// Returns `true` if the task may get the local `path` from a declared input or a predecessor.
+    pub fn may_receive(&self, path: &[u8]) -> bool {
+        self.reads.iter().any(|read| match read {
+            Read::Project | Read::Job(_) | Read::Partners { .. } => true,
+            Read::Shared(input) | Read::Input(input) => input.pattern.find_match(path).is_some(),
+            Read::Chunk(_) | Read::Stdin(_) | Read::Named(_) | Read::WorkingDirectory => false,
+        })
     }
 
     /// Returns `true` unless `outputs` is just the catch-all pattern, which a `--sync` job gets if it declares no

@@ -10,10 +10,11 @@ use titan_config::paths::resolve_path;
 use titan_proto::files::{LocalPath, TaskPath, parent_dirs};
 use titan_proto::id::JobId;
 use titan_spec::glob::FileTree;
-use titan_spec::paths::path_from_bytes;
+use titan_spec::paths::{path_from_bytes, printable_path};
 
+use super::InputError;
 use super::contents::InputHasher;
-use super::version_file::input_file_for_version;
+use super::version_file::{input_file_for_version, is_edited};
 use super::version_index::{OutputVersion, VersionIndex};
 
 pub struct OutputTree<'a> {
@@ -89,6 +90,10 @@ impl FileTree for OutputTree<'_> {
             return File::open(resolve_path(self.root, committed_path));
         }
         let file = input_file_for_version(&TaskPath::default(), self.root, committed_path, version, self.hasher);
-        File::open(file.map_err(io::Error::other)?.local_path)
+        let file = file.map_err(io::Error::other)?;
+        if is_edited(&file.local_path, committed_path, version, self.hasher).map_err(io::Error::other)? {
+            return Err(io::Error::other(InputError::EditedOutput(printable_path(committed_path))));
+        }
+        File::open(file.local_path)
     }
 }

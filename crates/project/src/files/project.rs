@@ -26,8 +26,8 @@ use titan_spec::paths::{DeclaredInput, InputKind, path_from_bytes, path_to_bytes
 
 use super::credentials::is_python_module;
 use super::git::{CaseSensitivity, GitError, GitRepository, PathSet, translate_pattern};
-use super::listing::{InputFile, InputFileKind, list_allowing_external_symlinks};
-use super::{InputError, companions, emptied_dirs};
+use super::listing::{InputFile, InputFileKind, list};
+use super::{InputError, companions, emptied_dirs, links};
 
 /// Name of the ignore files that only Titan reads. They override `.gitignore`.
 pub(crate) const IGNORE_FILE: &str = ".titanignore";
@@ -54,12 +54,15 @@ pub struct SharedFiles {
 /// Lists a job's shared inputs: `declared_inputs`, plus the project in `root` if the job uses `--sync`.
 ///
 /// `exclude_patterns` holds the job's `--exclude` patterns, and is `None` without `--sync`. `titan_dirs` are Titan's
-/// own state and cache directories, which are never listed as part of the project.
+/// own state and cache directories, which are never listed as part of the project. `may_be_produced` selects the targets
+/// of symlinks that tasks may get in another way.
 pub(crate) fn list_shared_files(
     root: &Path,
     exclude_patterns: Option<&[String]>,
     declared_inputs: &[DeclaredInput],
     titan_dirs: &[PathBuf],
+    is_hidden: &dyn Fn(&InputFile) -> bool,
+    may_be_produced: &dyn Fn(&LocalPath) -> bool,
 ) -> Result<SharedFiles, InputError> {
     let exclude_matcher = compile_excludes(root, exclude_patterns.unwrap_or_default())?;
     let ProjectListing { mut files, mut unsent_paths, mut unnamed_paths, git_error } = match exclude_patterns {
@@ -72,8 +75,13 @@ pub(crate) fn list_shared_files(
     for package in &packages {
         declared_files.extend(list_package(root, package, &exclude_matcher, titan_dirs, &mut unnamed_paths)?);
     }
-    for file in list_allowing_external_symlinks(root, &named_inputs)? {
+    let mut declared_links = Vec::new();
+    for file in list(root, &named_inputs)? {
         unnamed_paths.remove(&file.task_path);
+        // The hosts check the external ones, because they may share a file system with this machine.
+        if matches!(file.kind, InputFileKind::Symlink { .. }) && !file.is_external_symlink() {
+            declared_links.push(file.clone());
+        }
         declared_files.push(file);
     }
     for file in declared_files {
@@ -96,8 +104,23 @@ pub(crate) fn list_shared_files(
     };
     unsent_paths.retain(|task_path| !is_sent(task_path));
     unsent_paths.sort();
+    remove_hidden(&mut files, is_hidden);
     let emptied_dirs = emptied_dirs::remove_or_list(&mut files, &unsent_paths);
-    Ok(SharedFiles { files: files.into_values().collect(), unsent_paths, unnamed_paths, emptied_dirs, git_error })
+    let files: Vec<InputFile> = files.into_values().collect();
+    links::require_targets(&declared_links, &files, may_be_produced)?;
+    Ok(SharedFiles { files, unsent_paths, unnamed_paths, emptied_dirs, git_error })
+}
+
+/// Removes the hidden files, and the hidden directories that have no other contents.
+fn remove_hidden(files: &mut BTreeMap<Vec<u8>, InputFile>, is_hidden: &dyn Fn(&InputFile) -> bool) {
+    let hidden_paths: Vec<Vec<u8>> =
+        files.iter().filter(|(_, file)| is_hidden(file)).map(|(path, _)| path.clone()).collect();
+    for path in hidden_paths.into_iter().rev() {
+        let prefix = [&path[..], b"/"].concat();
+        if files.range(prefix.clone()..).next().is_none_or(|(next_path, _)| !next_path.starts_with(&prefix)) {
+            files.remove(&path);
+        }
+    }
 }
 
 /// Lists the files of a package that `--sync` would send, and all its modules. Adds the untracked ones to
@@ -109,7 +132,7 @@ fn list_package(
     titan_dirs: &[PathBuf],
     unnamed_paths: &mut BTreeSet<TaskPath>,
 ) -> Result<Vec<InputFile>, InputError> {
-    let mut files = list_allowing_external_symlinks(root, std::slice::from_ref(package))?;
+    let mut files = list(root, [package])?;
     let path = root.join(path_from_bytes(package.pattern.text()));
     if !path.is_dir() {
         return Ok(files);
@@ -415,9 +438,15 @@ mod tests {
         let exclude_patterns: Vec<String> = exclude_patterns.iter().map(ToString::to_string).collect();
         let declared_inputs: Vec<DeclaredInput> =
             declared_inputs.iter().map(|text| DeclaredInput::new_shared(text.as_bytes(), false).unwrap()).collect();
-        let SharedFiles { files, unsent_paths, .. } =
-            list_shared_files(root.path(), Some(&exclude_patterns), &declared_inputs, &[root.path().join("state")])
-                .unwrap();
+        let SharedFiles { files, unsent_paths, .. } = list_shared_files(
+            root.path(),
+            Some(&exclude_patterns),
+            &declared_inputs,
+            &[root.path().join("state")],
+            &|_| false,
+            &|_| false,
+        )
+        .unwrap();
         let format_file = |file: &InputFile| match &file.kind {
             InputFileKind::Symlink { target } => {
                 format!("{}->{}", printable_path(&file.task_path), printable_path(target))

@@ -10,7 +10,7 @@ use titan_spec::paths::printable_path;
 
 use super::InputError;
 use super::contents::InputHasher;
-use super::listing::{InputFile, InputFileKind};
+use super::listing::{FileStamp, InputFile, InputFileKind};
 use super::version_index::OutputVersion;
 
 /// Returns an input file that is not read from the local disk, and therefore has an empty local path.
@@ -28,8 +28,8 @@ pub(crate) fn removal_entry(task_path: &[u8]) -> InputFile {
 
 /// Returns the input file from which the task receives `version`.
 ///
-/// The copy in the batch's version store is preferred. Without one, the file is read at its committed path, where the
-/// user may have edited it.
+/// The copy in the batch's version store is preferred. Without one, the file is read at its committed path, where it
+/// may have been edited: see [`is_edited`].
 pub(crate) fn input_file_for_version(
     task_path: &TaskPath,
     root: &Path,
@@ -49,7 +49,7 @@ pub(crate) fn input_file_for_version(
     let local_path = &resolve_path(root, committed_path);
     let default_entry = FileEntry::directory(task_path.to_vec());
     if version.is_absent_file() {
-        return Err(InputError::AbsentTemporary(printable_path(committed_path)));
+        return Err(InputError::AbsentOutput(printable_path(committed_path)));
     }
     // A version is outdated if the user has edited the file, and chose to use the edit when resuming the batch. Send
     // the file as it is now.
@@ -76,9 +76,15 @@ pub(crate) fn input_file_for_version(
             // Examine the project's copy before checking the version store. A version is added to the store before the
             // project's copy is replaced, so in this order at least one of the two has the version.
             let project_copy = to_input_file(local_path, local_path.metadata());
-            let Some(stored_path) = Some(hasher.version_store.path(blob)).filter(|path| path.exists()) else {
-                return project_copy;
-            };
+            let stored_path = hasher.version_store.path(blob);
+            if !stored_path.exists() {
+                let is_gone = matches!(local_path.try_exists(), Ok(false));
+                return if is_gone {
+                    Err(InputError::EditedOutput(printable_path(committed_path)))
+                } else {
+                    project_copy
+                };
+            }
             match project_copy.as_ref().map(|file| &file.kind) {
                 // Batches from older releases (journal formats up to 3) have no recorded attributes. The store keeps
                 // one copy per content, so that copy may have another file's attributes. Prefer the project's copy if
@@ -93,4 +99,21 @@ pub(crate) fn input_file_for_version(
             }
         }
     }
+}
+
+/// Returns `true` if the file at `path` lacks the content of `version`, and the user has not chosen to use their edit.
+pub(crate) fn is_edited(
+    path: &Path,
+    committed_path: &LocalPath,
+    version: &OutputVersion,
+    hasher: &InputHasher,
+) -> Result<bool, InputError> {
+    let CommittedContent::File(blob) = version.content else { return Ok(false) };
+    let has_content = match path.metadata() {
+        Ok(metadata) if metadata.is_file() => {
+            hasher.get_or_compute_hash(path, FileStamp::from_metadata(&metadata))? == blob
+        }
+        _ => false,
+    };
+    Ok(!has_content && !hasher.version_store.is_outdated(version.task, committed_path))
 }

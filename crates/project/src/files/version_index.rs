@@ -14,7 +14,8 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use titan_manager::journal::{
-    CommittedContent, CommittedFile, FileAttributes, OutputCaveat, OutputNote, OutputNoteKind, RecoveredState,
+    CommittedContent, CommittedFile, FileAttributes, InputVersion, OutputCaveat, OutputNote, OutputNoteKind,
+    RecoveredState,
 };
 use titan_platform::sync::lock;
 use titan_proto::files::{BlobId, LocalPath, LocalPattern, TaskPath};
@@ -52,8 +53,8 @@ pub struct VersionIndex {
     pub(crate) omitted_patterns: Vec<LocalPattern>,
     /// The warnings for the user about each path, with the last task that caused each one.
     pub(crate) caveats: BTreeMap<(OutputCaveat, LocalPath), TaskId>,
-    /// The warnings about old inputs, which name every job that got the file.
-    pub(crate) old_inputs: BTreeSet<(OutputCaveat, LocalPath, JobId)>,
+    /// The versions that tasks have deleted from their task directories.
+    pub(crate) deletions: BTreeMap<(LocalPath, TaskId), InputVersion>,
     /// Paths at which the outputs of two tasks have conflicted.
     task_conflict_paths: BTreeSet<LocalPath>,
     inode_index: InodeIndex,
@@ -84,7 +85,7 @@ pub enum VersionLocation {
     /// Not in the project, because the file belongs to a cache directory such as `target/`. Those directories are only
     /// passed on to successors.
     InCacheDirectory,
-    /// Not in the project, because the file is a temporary output that was removed or never downloaded.
+    /// Not in the project, because the file has been removed, or is a temporary output that was never downloaded.
     Absent,
 }
 
@@ -127,7 +128,7 @@ impl OutputVersion {
         self.location == VersionLocation::InCacheDirectory
     }
 
-    /// Returns `true` for a temporary file that cannot be read.
+    /// Returns `true` for an absent file, which cannot be read.
     pub fn is_absent_file(&self) -> bool {
         self.location == VersionLocation::Absent && !self.content.is_directory()
     }
@@ -159,9 +160,8 @@ impl VersionIndex {
     pub fn add_note(&mut self, OutputNote { task, path, kind }: &OutputNote) -> bool {
         let path = path.clone();
         match *kind {
-            OutputNoteKind::Caveat(caveat @ (OutputCaveat::OldInput | OutputCaveat::PossiblyOldInput)) => {
-                return self.old_inputs.insert((caveat, path, task.job));
-            }
+            OutputNoteKind::CreatedDirectory => return true,
+            OutputNoteKind::DeletedInput(version) => return self.deletions.insert((path, *task), version).is_none(),
             OutputNoteKind::Caveat(caveat) => {
                 // Journal a warning again only if it now comes from another job.
                 return self.caveats.insert((caveat, path), *task).is_none_or(|previous| previous.job != task.job);
@@ -251,6 +251,7 @@ impl VersionIndex {
     /// Removes the versions of a task that is about to run again. Its files stay in the project, but no longer have an
     /// author.
     pub fn withdraw(&mut self, task: TaskId) {
+        self.deletions.retain(|(_, deleting_task), _| *deleting_task != task);
         for path in self.paths_by_task.remove(&task).unwrap_or_default() {
             let Some(version) = self.versions_by_path.remove(&(path.clone(), task)) else { continue };
             let Some(blob) = version.content.blob() else { continue };
@@ -288,6 +289,10 @@ impl VersionIndex {
         self.order.is_temporary(version.task.job).then_some(blob)
     }
 
+    pub fn has_deletions(&self) -> bool {
+        !self.deletions.is_empty()
+    }
+
     pub fn has_absent_outputs(&self) -> bool {
         !self.absent_outputs.is_empty()
     }
@@ -296,7 +301,7 @@ impl VersionIndex {
         self.has_absent_outputs() && self.absent_outputs.contains(&(task, path.clone()))
     }
 
-    /// Returns the tasks of `job` whose temporary outputs are not all in the project. A task may occur several times.
+    /// Returns the tasks of `job` whose outputs are not all in the project. A task may occur several times.
     pub fn tasks_with_absent_outputs(&self, job: JobId) -> impl Iterator<Item = TaskId> {
         let outputs = self.absent_outputs.range((TaskId { job, index: 0 }, LocalPath::default())..);
         outputs.map(|(task, _)| *task).take_while(move |task| task.job == job)
@@ -334,12 +339,6 @@ impl VersionIndex {
     pub(crate) fn writers(&self, path: &LocalPath) -> impl Iterator<Item = TaskId> + use<'_> {
         let versions = self.versions_in_range(path, &(MIN_TASK_ID..=MAX_TASK_ID));
         versions.filter(|(_, version)| !version.content.is_unchanged()).map(|(task, _)| task)
-    }
-
-    /// Returns `true` if a predecessor of `task` has written or deleted `path`.
-    pub(crate) fn is_written_by_predecessor(&self, task: TaskId, path: &LocalPath) -> bool {
-        let mut versions = self.predecessors_at(task, path).flat_map(|tasks| self.versions_at_path(path, &tasks));
-        versions.any(|version| !version.content.is_unchanged())
     }
 
     /// Returns `true` if a predecessor of `task` has a version of `path`, or of a file inside it.
@@ -412,15 +411,13 @@ impl VersionIndex {
         self.authors_at(path).any(|task| task.is_some())
     }
 
-    /// Returns `true` if a successor of `task` has written `path`.
-    pub(crate) fn is_written_by_successor(&self, task: TaskId, path: &LocalPath) -> bool {
-        let successors = self
-            .jobs_with_versions_at(path)
-            .filter(|job| *job > task.job)
-            .filter_map(|job| self.order.related_tasks(task, job));
-        let mut contents =
-            successors.flat_map(|tasks| self.versions_at_path(path, &tasks)).map(|version| version.content);
-        contents.any(|content| content != CommittedContent::Deleted && !content.is_unchanged())
+    /// Returns `true` if a task has written `path` after `task` deleted it, or independently of that.
+    pub(crate) fn is_written_after_deletion(&self, task: TaskId, path: &LocalPath) -> bool {
+        let mut versions = self.versions_in_range(path, &(MIN_TASK_ID..=MAX_TASK_ID));
+        versions.any(|(other, version)| {
+            let is_predecessor = other.job < task.job && self.order.are_related(task, other);
+            !is_predecessor && version.content.exists() && !version.content.is_unchanged()
+        })
     }
 
     /// Returns who wrote the file at `path`, from the point of view of `task`. `content` is the file's current content.

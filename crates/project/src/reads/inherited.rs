@@ -8,13 +8,11 @@ use std::path::Path;
 
 use titan_config::paths::resolve_path;
 use titan_manager::journal::{CommittedContent, FileAttributes, OutputCaveat};
-use titan_proto::files::{
-    CACHE_MARKER_FILES, FileEntry, LocalPath, LocalPattern, TaskPath, is_safe_relative_path, parent_dirs,
-};
+use titan_proto::files::{CACHE_MARKER_FILES, LocalPath, LocalPattern, TaskPath, is_safe_relative_path};
 use titan_proto::id::{JobId, TaskId};
 use titan_spec::batch::Read;
 use titan_spec::order::TaskSet;
-use titan_spec::paths::DeclaredInput;
+use titan_spec::paths::{DeclaredInput, InputKind};
 
 use super::{Place, ResolvedFile, ResolvedReads, Source};
 use crate::files::companions;
@@ -32,8 +30,8 @@ pub struct InheritedFiles {
     followed_symlinks: Vec<DeclaredInput>,
     /// The paths that were inherited as the outputs of a job, each with the length of its local prefix.
     visited_outputs: BTreeSet<(LocalPath, u32)>,
-    /// Paths in cache directories, such as `target/`, of which several predecessors wrote conflicting versions.
-    contested_cache_paths: Vec<LocalPath>,
+    /// The paths of which independent predecessors wrote versions that cannot be merged, each with one of those tasks.
+    pub(super) contested_paths: Vec<(LocalPath, TaskId)>,
     /// For each local path that several predecessors wrote, the mode and modification time of every version that has
     /// the same content and location as the inherited one.
     attributes_of_identical_versions: BTreeMap<LocalPath, Vec<FileAttributes>>,
@@ -41,7 +39,7 @@ pub struct InheritedFiles {
 
 impl InheritedFiles {
     /// Resolves the `reads` of a task as far as the journal can. Of the files that the command only names, the result
-    /// has just the temporary outputs, because the others can be found in the project.
+    /// has just the temporary and the absent outputs, because the others can be found in the project.
     pub fn find(task: TaskId, reads: &[Read], versions: &VersionIndex) -> Self {
         let mut inherited = Self::default();
         let (order, is_synced) = (&versions.order, reads.first() == Some(&Read::Project));
@@ -72,7 +70,7 @@ impl InheritedFiles {
                         inherited.insert(Place::Named(path.clone()), path, version.clone());
                     }
                 }
-                Read::NamedInCopy(_) | Read::WorkingDirectory => {}
+                Read::WorkingDirectory => {}
             }
         }
         inherited
@@ -88,21 +86,21 @@ impl InheritedFiles {
         self.followed_symlinks.iter().filter_map(|input| input.pattern.as_literal())
     }
 
-    /// Returns the local paths that the task cannot run without, and that no predecessor has written.
-    pub(super) fn required_project_paths(&self) -> impl Iterator<Item = &LocalPath> {
-        let inputs = self.project_inputs.iter().map(|(input, _)| input).chain(&self.followed_symlinks);
-        let is_required =
-            |input: &&DeclaredInput| !input.is_optional() && !self.files.contains_key(&Place::Own(input.task_path()));
-        inputs.filter(is_required).filter_map(|input| input.pattern.as_literal())
-    }
-
     /// Returns the inputs to list in the project.
     pub(super) fn inputs_to_list(&self, root: &Path) -> Vec<DeclaredInput> {
         let exists = |input| {
             resolve_inputs(root, std::slice::from_ref(input)).is_ok_and(|paths| paths.iter().any(|path| path.exists()))
         };
-        let inputs = self.project_inputs.iter().filter(|(input, may_be_missing)| !may_be_missing || exists(input));
-        inputs.map(|(input, _)| input).chain(&self.followed_symlinks).cloned().collect()
+        let mut inputs = Vec::new();
+        for (input, may_be_missing) in &self.project_inputs {
+            if !may_be_missing {
+                inputs.push(input.clone());
+            } else if exists(input) {
+                inputs.push(DeclaredInput { kind: InputKind::Optional, ..input.clone() });
+            }
+        }
+        inputs.extend_from_slice(&self.followed_symlinks);
+        inputs
     }
 
     pub(super) fn into_resolved(mut self, root: &Path) -> ResolvedReads {
@@ -117,17 +115,7 @@ impl InheritedFiles {
                 version.attributes = attributes.or(version.attributes);
             }
         }
-        let to_caveat = |path| (OutputCaveat::ContestedCache, LocalPath::new(self.cache_dir_of(path)));
-        let caveats = self.contested_cache_paths.iter().map(to_caveat).collect();
-        ResolvedReads { files: self.files, caveats, ..ResolvedReads::default() }
-    }
-
-    /// Returns the cache directory around a path, such as `target` for `target/debug/app`.
-    fn cache_dir_of<'p>(&self, path: &'p LocalPath) -> &'p [u8] {
-        // Predecessors mark each cache directory with an annotation entry.
-        let is_marked =
-            |dir: &&[u8]| self.files.contains_key(&Place::Own(TaskPath::new(FileEntry::cache_annotation(dir).path)));
-        parent_dirs(path).find(is_marked).or_else(|| parent_dirs(path).next()).unwrap_or(path)
+        ResolvedReads { files: self.files, ..ResolvedReads::default() }
     }
 
     /// Adds a version whose original local path is `path`.
@@ -193,7 +181,10 @@ impl InheritedFiles {
             let task_path = TaskPath::new(task_path.trim_prefix(b"/"));
             let mut newest = self.reconcile_newest_versions(versions, task, path).into_iter();
             let version = newest.find(|version| !is_journal_of_other_version(versions, task, path, version));
-            let Some(version) = version.filter(|_| is_safe_relative_path(&task_path)) else { continue };
+            let Some(version) = version else { continue };
+            if !is_safe_relative_path(&task_path) {
+                continue;
+            }
             if version.content.is_symlink() && matched_path == *path && !version.is_in_cache_directory() {
                 // A symlink that the input names directly is followed, so it is read from the project.
                 self.files.remove(&Place::Own(task_path));
@@ -207,9 +198,7 @@ impl InheritedFiles {
 
     /// Returns the result of [`find_newest_versions`], with the attributes of directories merged.
     ///
-    /// If there are several versions, this also updates `attributes_of_identical_versions` and `contested_cache_paths`.
-    /// Conflicts in cache directories must be detected here: caches are not written to the project, so committing them
-    /// reveals no conflict.
+    /// If there are several versions, this also updates `attributes_of_identical_versions` and `contested_paths`.
     fn reconcile_newest_versions(
         &mut self,
         versions: &VersionIndex,
@@ -234,20 +223,20 @@ impl InheritedFiles {
             self.attributes_of_identical_versions
                 .insert(path.clone(), identical_versions.filter_map(|version| version.attributes).collect());
         }
-        // A file that only marks its directory as a cache, such as `CACHEDIR.TAG`, is not worth a warning.
-        let is_cache_marker = CACHE_MARKER_FILES.iter().any(|marker| path.as_path().ends_with(marker));
-        if newest.len() > 1
-            && !is_cache_marker
-            && newest.iter().any(OutputVersion::is_in_cache_directory)
-            && newest.iter().any(|version| version.content.blob().is_some())
-        {
-            self.contested_cache_paths.push(path.clone());
+        let mut written_files = newest.iter().filter(|version| matches!(version.content, CommittedContent::File(_)));
+        if let Some(first) = written_files.next() {
+            let has_lost_append = || versions.caveats.contains_key(&(OutputCaveat::LostAppend, path.clone()));
+            // A file such as `CACHEDIR.TAG` only marks its directory as a cache.
+            let is_cache_marker = || CACHE_MARKER_FILES.iter().any(|marker| path.as_path().ends_with(marker));
+            if written_files.any(|other| other.content != first.content || has_lost_append()) && !is_cache_marker() {
+                self.contested_paths.push((path.clone(), first.task));
+            }
         }
         newest
     }
 }
 
-/// Returns the predecessors that must run again before `task` can, because their temporary outputs are absent.
+/// Returns the predecessors that must run again before `task` can, because their outputs are absent.
 pub fn producers_of_absent_files(task: TaskId, reads: &[Read], versions: &VersionIndex) -> BTreeSet<TaskId> {
     let mut producers = BTreeSet::new();
     if !versions.has_absent_outputs() {
@@ -278,18 +267,18 @@ pub fn producers_of_undeclared_files(task: TaskId, reads: &[Read], versions: &Ve
     jobs
 }
 
-/// Returns the regular files that `pattern` expands to, and that `task` gets from temporary jobs.
+/// Returns the regular files that `pattern` expands to, and that `task` gets from temporary jobs, or that are absent.
 pub(super) fn temporary_files<'v>(
     versions: &'v VersionIndex,
     task: TaskId,
     pattern: &LocalPattern,
 ) -> Vec<(&'v LocalPath, &'v OutputVersion)> {
-    if !versions.order.has_temporary_jobs() {
+    if !versions.order.has_temporary_jobs() && !versions.has_absent_outputs() {
         return Vec::new();
     }
     let paths = versions.paths_with_prefix(pattern.literal_prefix()).filter(|path| pattern.expands_to(path));
     let files = paths.filter_map(|path| Some((path, newest_version(versions, task, path)?)));
-    files.filter(|(_, version)| versions.temporary_blob(version).is_some()).collect()
+    files.filter(|(_, version)| version.is_absent_file() || versions.temporary_blob(version).is_some()).collect()
 }
 
 /// Returns the version of `path` that `task` prefers among those of its predecessors.

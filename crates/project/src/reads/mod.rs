@@ -1,41 +1,39 @@
 //! Answers what a task reads, and where each file comes from.
 //!
 //! [`ReadResolver::resolve`] turns a task's [`Read`]s into files, each with a [`Place`] and a [`Source`]. The listing
-//! that an agent gets, the task's signature and the checks for old files are all computed from that result.
+//! that an agent gets and the task's signature are both computed from that result.
 //!
 //! - [`inherited`]: the first step, which finds the versions that predecessors have written. It reads no file, so it
-//!   also shows which temporary outputs a task needs, and which outputs the hosts of a detached batch need.
-//! - `earlier_runs`: decides which local files are hidden from a task, and which may be from an earlier run.
+//!   also shows which absent outputs a task needs, and which outputs the hosts of a detached batch need.
+//! - `hidden`: decides which local files a task must not get.
 //! - [`named`]: observes the local files that a command names.
+//! - `project_changes`: finds what predecessors have changed by running in the project.
 
-mod earlier_runs;
+mod hidden;
 pub mod inherited;
 pub mod named;
+mod project_changes;
 #[cfg(test)]
 mod tests;
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use titan_manager::journal::{CommittedContent, OutputCaveat};
-use titan_proto::files::{LocalPath, TaskPath, parent_dirs};
+use titan_proto::files::{LocalPath, TaskPath};
 use titan_proto::id::TaskId;
 use titan_spec::batch::{Batch, Read};
 use titan_spec::paths::{DeclaredInput, InputKind, printable_path};
 
 use crate::files::contents::InputListing;
 use crate::files::listing::{self, InputFile};
-use crate::files::{InputError, OutputVersion, SharedVersionIndex, TaskFiles};
-pub use earlier_runs::OldInputs;
-pub(crate) use earlier_runs::has_undeclared_outputs;
-use earlier_runs::{EarlierRuns, HiddenFiles};
+use crate::files::output_catalog::OutputCatalog;
+use crate::files::{InputError, OutputVersion, SharedVersionIndex, TaskFiles, links};
+use hidden::{EarlierRuns, HiddenFiles};
 use inherited::{InheritedFiles, newest_version};
 use named::{NamedFileWatch, NamedFiles};
-
-/// The warnings about the files that a task reads, each with its path.
-pub type InputCaveats = Vec<(OutputCaveat, LocalPath)>;
+use project_changes::ProjectChanges;
 
 /// Where a task finds a file.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -57,11 +55,11 @@ pub enum Place {
 pub enum Source {
     /// A predecessor has written the file, deleted it, or passed it on unchanged.
     Produced(OutputVersion),
-    /// A predecessor has written the file as a temporary output, and only its hash is left.
+    /// A predecessor has written the file, and only its hash is left.
     Absent(OutputVersion),
     /// The task gets the local file as it is. One that is sent to the task has been listed.
     Project(Option<InputFile>),
-    /// The local file is from an earlier run, and the task must not get it.
+    /// The task must not get this one of the shared files.
     Hidden,
 }
 
@@ -79,8 +77,6 @@ pub struct ResolvedReads {
     pub files: BTreeMap<Place, ResolvedFile>,
     /// The contents of the files at [`Place::Named`].
     pub named_files: Arc<NamedFiles>,
-    /// The paths for which the task could have got another file.
-    pub caveats: InputCaveats,
 }
 
 /// What a batch knows about its project, apart from the files that tasks declare.
@@ -99,6 +95,10 @@ pub struct ReadResolver {
     root: PathBuf,
     versions: SharedVersionIndex,
     earlier_runs: EarlierRuns,
+    catalog: OnceLock<OutputCatalog>,
+    project_changes: Option<ProjectChanges>,
+    /// See [`titan_spec::batch::BatchSettings::keeps_old_files`].
+    passes_conflicts_on: bool,
     pub scope: ProjectScope,
 }
 
@@ -114,23 +114,27 @@ impl Source {
             Self::Project(_) | Self::Hidden => None,
         }
     }
-
-    /// Returns `true` if a predecessor has only passed on a regular file of the project.
-    fn is_passed_on(&self) -> bool {
-        self.version().is_some_and(|version| matches!(version.content, CommittedContent::UnchangedInput(_)))
-    }
-}
-
-impl ResolvedReads {
-    /// Returns `true` if the task does not get this one of the shared files.
-    fn hides_shared_file(&self, path: &[u8]) -> bool {
-        parent_dirs(path).chain([path]).any(|path| self.files.contains_key(&Place::Shared(TaskPath::new(path))))
-    }
 }
 
 impl ReadResolver {
-    pub fn new(batch: &Batch, versions: SharedVersionIndex, scope: ProjectScope) -> Self {
-        Self { root: batch.root.clone(), earlier_runs: EarlierRuns::new(batch, versions.clone()), versions, scope }
+    pub fn new(batch: &Batch, batch_dir: &Path, versions: SharedVersionIndex, scope: ProjectScope) -> Self {
+        let earlier_runs = EarlierRuns::new(batch, versions.clone(), matches!(scope, ProjectScope::UploadedCopy));
+        let project_changes = match &scope {
+            ProjectScope::BatchFile(watch) => {
+                ProjectChanges::new(batch, batch_dir, watch.batch_started_ms, versions.clone())
+            }
+            ProjectScope::Commands | ProjectScope::UploadedCopy => None,
+        };
+        let passes_conflicts_on = batch.settings.keeps_old_files;
+        Self {
+            root: batch.root.clone(),
+            earlier_runs,
+            versions,
+            catalog: OnceLock::new(),
+            project_changes,
+            passes_conflicts_on,
+            scope,
+        }
     }
 
     /// Finds the files that a task reads, using blocking I/O. Its predecessors must have committed their outputs.
@@ -145,10 +149,16 @@ impl ReadResolver {
         settle_delay: Option<Duration>,
     ) -> Result<ResolvedReads, InputError> {
         let inherited = InheritedFiles::find(task, &task_files.reads, &self.versions.lock());
-        let hidden = self.earlier_runs.hidden_from(task);
-        for path in inherited.required_project_paths() {
-            require_visible(&hidden, path)?;
+        // A checkpoint is the state of one task, so each version is as good as the other.
+        let is_checkpoint =
+            |path: &LocalPath, writer: &TaskId| self.earlier_runs.job(writer.job).has_common_checkpoint_at(path);
+        if !self.passes_conflicts_on
+            && let Some((path, _)) =
+                inherited.contested_paths.iter().find(|(path, writer)| !is_checkpoint(path, writer))
+        {
+            return Err(InputError::ContestedOutput(printable_path(path)));
         }
+        let hidden = self.earlier_runs.hidden_from(task, task_files);
         let project_inputs = inherited.inputs_to_list(&self.root);
         let mut resolved = inherited.into_resolved(&self.root);
         for (task_path, local_path) in shared.iter().flat_map(|shared| hidden.among_shared(shared)) {
@@ -162,66 +172,63 @@ impl ReadResolver {
                     self.require_uploaded(task_files, input)?;
                     continue;
                 }
+                Read::Shared(input) => {
+                    input.pattern.as_literal().map_or(Ok(()), |path| hidden.check_shared_input(path))?;
+                    continue;
+                }
+                Read::Named(word) if matches!(self.scope, ProjectScope::BatchFile(_)) => {
+                    hidden.check_named(word)?;
+                    continue;
+                }
                 // These select several files, which are added together.
                 Read::Input(_) | Read::Named(_) => continue,
                 // These add nothing to the inherited and the shared files, or nothing that is known.
-                Read::Project
-                | Read::Job(_)
-                | Read::Partners { .. }
-                | Read::Shared(_)
-                | Read::NamedInCopy(_)
-                | Read::WorkingDirectory => continue,
+                Read::Project | Read::Job(_) | Read::Partners { .. } | Read::WorkingDirectory => continue,
             };
-            require_visible(&hidden, &local_path)?;
+            hidden.require_visible(local_path.as_path())?;
             resolved.files.entry(place).or_insert(ResolvedFile { local_path, source: Source::Project(None) });
         }
-        self.add_project_files(&project_inputs, &hidden, settle_delay, &mut resolved)?;
-        self.add_named_files(task, task_files, &hidden, &mut resolved);
-        Ok(resolved)
-    }
-
-    /// Finds the `resolved` files that may be from an earlier run, using blocking I/O.
-    pub fn find_old_inputs(
-        &self,
-        task: TaskId,
-        task_files: &TaskFiles,
-        shared: Option<&InputListing>,
-        resolved: &ResolvedReads,
-    ) -> OldInputs {
-        match self.scope {
-            ProjectScope::Commands => OldInputs::default(),
-            ProjectScope::BatchFile(_) | ProjectScope::UploadedCopy => {
-                self.earlier_runs.find_old_inputs(task, task_files, shared, resolved)
-            }
-        }
-    }
-
-    /// Adds the local files that `inputs` match, except where the task inherits a version.
-    fn add_project_files(
-        &self,
-        inputs: &[DeclaredInput],
-        hidden: &HiddenFiles<'_>,
-        settle_delay: Option<Duration>,
-        resolved: &mut ResolvedReads,
-    ) -> Result<(), InputError> {
-        let is_hidden = |path: &Path| hidden.contains(path);
-        let scan = match settle_delay.filter(|_| !inputs.is_empty()) {
-            Some(delay) => listing::scan_without_transient_files(&self.root, inputs, &is_hidden, delay)?,
-            None => listing::scan(&self.root, inputs, &is_hidden)?,
-        };
-        resolved
-            .caveats
-            .extend(scan.contested_paths.into_iter().map(|path| (OutputCaveat::ContestedInput, path.local_path())));
-        for file in scan.files {
+        for file in self.list_project_files(&project_inputs, task_files, &hidden, settle_delay)? {
             resolved.files.entry(Place::Own(file.task_path.clone())).or_insert_with(|| ResolvedFile {
                 local_path: self.earlier_runs.local_path(&file.local_path),
                 source: Source::Project(Some(file)),
             });
         }
-        Ok(())
+        if let Some(changes) = &self.project_changes {
+            changes.apply_to_versions(task, &mut resolved)?;
+            shared.map_or(Ok(()), |shared| changes.apply_to_shared(task, shared, &hidden, &mut resolved))?;
+        }
+        self.add_named_files(task, task_files, &mut resolved);
+        Ok(resolved)
     }
 
-    fn add_named_files(&self, task: TaskId, files: &TaskFiles, hidden: &HiddenFiles<'_>, resolved: &mut ResolvedReads) {
+    /// Returns `true` if a task that runs in the project may have changed `version` before `task` reads it.
+    pub(crate) fn may_be_edited_by_predecessor(&self, task: TaskId, version: &OutputVersion) -> bool {
+        self.project_changes.as_ref().is_some_and(|changes| changes.may_affect(task, version.task.job))
+    }
+
+    /// Lists the local files that `inputs` match.
+    fn list_project_files(
+        &self,
+        inputs: &[DeclaredInput],
+        task_files: &TaskFiles,
+        hidden: &HiddenFiles<'_>,
+        settle_delay: Option<Duration>,
+    ) -> Result<Vec<InputFile>, InputError> {
+        let is_hidden = |path: &Path| hidden.contains(path);
+        let files = match settle_delay {
+            Some(delay) if !inputs.is_empty() => {
+                listing::scan_without_transient_files(&self.root, inputs, &is_hidden, delay)
+            }
+            _ => listing::scan(&self.root, inputs, &is_hidden),
+        };
+        let files =
+            files.map_err(|error| if let InputError::Hidden(path) = &error { hidden.to_error(path) } else { error })?;
+        links::require_targets(&files, &files, &|target| task_files.may_receive(target))?;
+        Ok(files)
+    }
+
+    fn add_named_files(&self, task: TaskId, files: &TaskFiles, resolved: &mut ResolvedReads) {
         let ProjectScope::BatchFile(watch) = &self.scope else {
             // The task does not run on the machine that has those files.
             return resolved.files.retain(|place, _| !matches!(place, Place::Named(_)));
@@ -229,11 +236,7 @@ impl ReadResolver {
         resolved.named_files = Arc::new(watch.observe(task, &files.reads, &self.versions));
         for path in resolved.named_files.0.keys() {
             let version = newest_version(&self.versions.lock(), task, path).cloned();
-            let source = match version {
-                Some(version) => Source::from_version(version),
-                None if hidden.hides_path_or_target(path) => Source::Hidden,
-                None => Source::Project(None),
-            };
+            let source = version.map_or(Source::Project(None), Source::from_version);
             resolved.files.insert(Place::Named(path.clone()), ResolvedFile { local_path: path.clone(), source });
         }
     }
@@ -253,14 +256,14 @@ impl ReadResolver {
         if matches!(self.scope, ProjectScope::UploadedCopy)
             && !task_files.reads.iter().any(would_upload)
             && is_missing()
-            && self.earlier_runs.declared_producers(path).is_empty()
+            && self
+                .catalog
+                .get_or_init(|| OutputCatalog::new(&self.earlier_runs.jobs, &self.root))
+                .producers(path)
+                .is_empty()
         {
             return Err(InputError::NotUploaded(printable_path(path)));
         }
         Ok(())
     }
-}
-
-fn require_visible(hidden: &HiddenFiles<'_>, path: &LocalPath) -> Result<(), InputError> {
-    if hidden.hides_path_or_target(path) { Err(InputError::Omitted(printable_path(path))) } else { Ok(()) }
 }

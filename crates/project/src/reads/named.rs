@@ -4,7 +4,6 @@
 //! the task starts and after it has completed.
 
 use std::collections::BTreeMap;
-use std::fs::Metadata;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 
@@ -14,6 +13,7 @@ use titan_proto::files::{BlobId, LocalPath};
 use titan_proto::id::TaskId;
 use titan_spec::batch::Read;
 use titan_spec::glob::{self, LocalFiles};
+use titan_spec::paths::path_to_bytes;
 
 use super::inherited::temporary_files;
 use crate::files::SharedVersionIndex;
@@ -42,7 +42,9 @@ pub(crate) struct NamedFile {
 #[derive(Debug)]
 pub struct NamedFileWatch {
     root: PathBuf,
-    batch_started_ms: u64,
+    pub(super) batch_started_ms: u64,
+    /// When this process took over the batch.
+    pub(crate) resumed_ms: u64,
     hasher: InputHasher,
     files_at_start: Mutex<BTreeMap<TaskId, Arc<NamedFiles>>>,
 }
@@ -54,8 +56,8 @@ impl NamedFiles {
 }
 
 impl NamedFileWatch {
-    pub fn new(root: &Path, hasher: InputHasher, batch_started_ms: u64) -> Self {
-        Self { root: root.to_owned(), batch_started_ms, hasher, files_at_start: Mutex::default() }
+    pub fn new(root: &Path, hasher: InputHasher, batch_started_ms: u64, resumed_ms: u64) -> Self {
+        Self { root: root.to_owned(), batch_started_ms, resumed_ms, hasher, files_at_start: Mutex::default() }
     }
 
     /// Finds and hashes the regular files that a task names among its `reads`, using blocking I/O.
@@ -118,11 +120,19 @@ impl NamedFileWatch {
     }
 }
 
-/// Returns `None` unless `path` leads to a regular file.
+/// Returns `None` unless `path` leads to a regular file, or is a symlink to a directory.
 fn describe_file(path: &Path, hasher: &InputHasher) -> Option<NamedFile> {
-    let metadata = path.metadata().ok().filter(Metadata::is_file)?;
+    let metadata = path.metadata().ok()?;
+    let link_target = || if path.is_symlink() { path.read_link().ok() } else { None };
+    if !metadata.is_file() {
+        let content = BlobId::of(path_to_bytes(&link_target()?));
+        return metadata.is_dir().then_some(NamedFile { content, changed_at_ms: 0, is_literal: false });
+    }
     let stamp = FileStamp::from_metadata(&metadata);
-    let size_and_time = || BlobId::of_parts([stamp.size_bytes.to_le_bytes(), mtime_ns(&metadata).to_le_bytes()]);
+    let size_and_time = || {
+        let (size, mtime) = (stamp.size_bytes.to_le_bytes(), mtime_ns(&metadata).to_le_bytes());
+        BlobId::of_parts([&size[..], &mtime, path_to_bytes(&link_target().unwrap_or_default())])
+    };
     let content = match stamp.size_bytes {
         // The files in `/proc` claim to be empty, and reading some of them blocks.
         0 => BlobId::of(b""),

@@ -3,7 +3,7 @@ use std::fs;
 
 use tempfile::TempDir;
 use titan_config::values::split::InputChunk;
-use titan_manager::journal::{CommittedFile, OutputNote, OutputNoteKind, RecoveredState};
+use titan_manager::journal::{CommittedContent, CommittedFile, OutputNote, OutputNoteKind, RecoveredState};
 use titan_proto::files::{BlobId, LocalPattern, has_glob};
 use titan_proto::id::JobId;
 use titan_spec::batch::reads::{ChunkPosition, TaskChunk};
@@ -55,8 +55,9 @@ impl Project {
         let state = RecoveredState::default();
         let versions =
             SharedVersionIndex::restore(TaskOrder::new(batch.jobs.iter().map(|job| (job, 1)), &state.rows), &state);
-        let watch = NamedFileWatch::new(dir.path(), InputHasher::new(VersionStore::new(dir.path()), true), 0);
-        let resolver = ReadResolver::new(&batch, versions, ProjectScope::BatchFile(Arc::new(watch)));
+        let watch = NamedFileWatch::new(dir.path(), InputHasher::new(VersionStore::new(dir.path()), true), 0, 0);
+        let resolver =
+            ReadResolver::new(&batch, Path::new("/batch"), versions, ProjectScope::BatchFile(Arc::new(watch)));
         let project = Self { dir, resolver };
         project.commit(MAKE, "out/new", CommittedContent::File(BlobId::of("out/new")));
         project.commit(MAKE, "out/*.opt", CommittedContent::Omitted);
@@ -75,7 +76,7 @@ impl Project {
 
     /// Returns the local path and the source of each file that the last job gets through `read`.
     fn sources(&self, read: Read) -> Result<Vec<String>, InputError> {
-        let files = TaskFiles { reads: vec![read], outputs: Vec::new() };
+        let files = TaskFiles { reads: vec![read], ..TaskFiles::default() };
         let describe = |ResolvedFile { local_path, source }| {
             let source = match source {
                 Source::Produced(_) => "produced",
@@ -163,7 +164,6 @@ fn hidden_file_fails_the_task_that_requires_it() {
     for read in [input("out/old.opt"), Read::Stdin("out/old.opt".into())] {
         assert!(matches!(project.sources(read), Err(InputError::Omitted(path)) if path == "out/old.opt"));
     }
-    assert_eq!(project.sources(named("out/*.opt")).unwrap(), ["out/old.opt: hidden"]);
 }
 
 #[test]

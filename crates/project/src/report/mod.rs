@@ -1,23 +1,19 @@
-//! Summarizes how the outputs in the project differ from those of a *local run*, in which the same tasks would run one
-//! after another in the project directory.
+//! Lists how the project differs from the result of a *local run*, in which the same tasks would run one after another
+//! in the project directory.
 //!
-//! - `old_inputs`: selects the files from earlier runs to warn about.
-//! - `stale`: finds files that match a declared output but predate the batch.
+//! A difference is either a [`ResultError`], which fails the batch, or a [`FileWarning`], which leaves the contents of
+//! all results right.
 
-mod old_inputs;
-mod stale;
+mod axes;
 
-use std::path::Path;
+use std::collections::BTreeMap;
 
 use titan_config::paths::resolve_path;
 use titan_manager::journal::{OutputCaveat, OutputNoteKind};
-use titan_proto::files::unescape_glob;
-use titan_proto::id::TaskId;
+use titan_proto::id::{JobId, TaskId};
 use titan_spec::batch::Batch;
 
 use crate::files::version_index::VersionIndex;
-pub use old_inputs::OldFiles;
-use stale::StaleSearch;
 
 /// An output that was saved under another name, such as `out/log.k3f9-2.txt` for `out/log.txt`, because it conflicted
 /// with an existing file.
@@ -35,91 +31,114 @@ pub struct OutputConflict {
     pub other_task: Option<TaskId>,
 }
 
+/// A way in which the results are wrong or incomplete, although their tasks have completed.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum ResultError {
+    /// Independent tasks have written different versions of these files, or have each appended to their own copy.
+    SeveralWriters(Vec<Vec<u8>>),
+    /// These paths have a local edit instead of the task's output.
+    EditedLocally(Vec<Vec<u8>>),
+    /// These outputs were not written, because something else is in their way.
+    Blocked(Vec<Vec<u8>>),
+    /// An axis was read from this path or glob before a job that it waits for wrote there.
+    EarlyAxis { reader: JobId, writer: JobId, path: Vec<u8> },
+    /// These jobs have used a result that a later attempt has replaced, or have run without it.
+    OutdatedJobs(Vec<JobId>),
+    /// A host has lost a part of what its tasks produced.
+    LostOnHost { host: String, reason: String },
+}
+
+/// A difference from a local run that affects the contents of no result.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum FileWarning {
+    /// A task has deleted the path, but it has an edit or contents that the task did not get.
+    NotDeleted,
+    /// Independent tasks have given the path different modes or symlink targets, of which one remains.
+    LastWriterWins,
+    NotExecutable,
+    UncertainMode,
+    /// The release that started the batch has run a task that would now fail because of the path.
+    FromOlderRelease,
+}
+
 /// The ways in which the project differs from the result of a local run. All paths are local paths.
 #[derive(Debug, Default)]
 pub struct OutputReport {
+    pub errors: Vec<ResultError>,
+    pub warnings: BTreeMap<FileWarning, Vec<Vec<u8>>>,
     pub conflicts: Vec<OutputConflict>,
-    /// Outputs that could not be written to the project, because something else was in the way. Each is the task, the
-    /// path and the reason.
-    pub blocked_outputs: Vec<(TaskId, Vec<u8>, String)>,
-    /// Paths that several independent tasks wrote, of which only one task's version remains.
-    pub overwritten_paths: Vec<Vec<u8>>,
-    /// Files that tasks deleted in their task directories, but that still exist locally.
+    /// The paths whose last change by a task was a deletion.
     pub deleted_paths: Vec<Vec<u8>>,
-    /// Outputs that the user edited before later tasks received them.
-    pub edited_paths: Vec<Vec<u8>>,
-    /// Cache directories, such as `target`, in which independent tasks changed the same file. Later tasks received only
-    /// one of the versions.
-    pub contested_cache_dirs: Vec<Vec<u8>>,
-    /// Paths in task directories for which several inputs had different files. The tasks got the last one.
-    pub contested_inputs: Vec<Vec<u8>>,
-    /// Declared outputs that their tasks received as inputs but did not write.
-    pub unwritten_paths: Vec<Vec<u8>>,
-    /// Declared outputs that lost their execute permission: they replaced an executable file, but the project or a
-    /// later task got a non-executable one.
-    pub non_executable_paths: Vec<Vec<u8>>,
-    /// Paths whose modes may differ from those after a local run.
-    pub uncertain_mode_paths: Vec<Vec<u8>>,
-    /// Files that match a declared output but predate the batch.
-    pub stale_paths: Vec<Vec<u8>>,
-    pub old_files: OldFiles,
+    /// Outputs that could not be written to the project. Each is the task, the path and the reason.
+    pub blocked_outputs: Vec<(TaskId, Vec<u8>, String)>,
 }
 
 impl OutputReport {
-    /// Builds the report from the notes and *caveats* (warnings about a path) in `version_index`.
-    ///
-    /// [`Self::stale_paths`] stays empty unless `batch_has_finished` is set, because the remaining tasks may still
-    /// replace those files.
-    pub fn new(version_index: &VersionIndex, batch: &Batch, batch_dir: &Path, batch_has_finished: bool) -> Self {
-        let Batch { jobs, root, .. } = batch;
-        let mut report = Self { old_files: OldFiles::find(version_index, batch, batch_dir), ..Self::default() };
-        let mut stale_search = StaleSearch::new(root, version_index);
-        for (&(task, ref path), note) in &version_index.renamed_or_blocked_notes {
-            match note.clone() {
-                OutputNoteKind::Renamed { saved_as, conflicting_path, other_task } => {
-                    report.conflicts.push(OutputConflict {
-                        task,
-                        path: path.to_vec(),
-                        saved_as: saved_as.to_vec(),
-                        conflicting_path: conflicting_path.to_vec(),
-                        other_task,
-                    });
+    /// Builds the report from the notes in `versions`. Until the batch has finished, its deletions are not applied.
+    pub fn new(versions: &VersionIndex, batch: &Batch, batch_has_finished: bool) -> Self {
+        let mut report = Self::default();
+        let (mut contested, mut edited, mut blocked) = (Vec::new(), Vec::new(), Vec::new());
+        for (&(task, ref path), note) in &versions.renamed_or_blocked_notes {
+            match note {
+                &OutputNoteKind::Renamed { ref saved_as, ref conflicting_path, other_task } => {
+                    let job = &batch.jobs[task.job.0 as usize];
+                    // A conflict on a declared output fails its task, and a checkpoint is the state of one task.
+                    if other_task.is_none() {
+                        edited.push(conflicting_path.to_vec());
+                    } else if job.outputs.is_empty() && !job.has_common_checkpoint_at(conflicting_path) {
+                        contested.push(conflicting_path.to_vec());
+                    }
+                    let [path, saved_as, conflicting_path] =
+                        [path, saved_as, conflicting_path].map(|path| path.to_vec());
+                    report.conflicts.push(OutputConflict { task, path, saved_as, conflicting_path, other_task });
                 }
-                OutputNoteKind::Blocked { reason, .. } => report.blocked_outputs.push((task, path.to_vec(), reason)),
-                OutputNoteKind::Caveat(_)
-                | OutputNoteKind::Cached(_)
-                | OutputNoteKind::Attributes(_)
-                | OutputNoteKind::Absent => {}
+                OutputNoteKind::Blocked { reason, .. } => {
+                    blocked.push(path.to_vec());
+                    report.blocked_outputs.push((task, path.to_vec(), reason.clone()));
+                }
+                _ => {}
             }
         }
-        for ((caveat, path), task) in &version_index.caveats {
-            let exists_locally = || resolve_path(root, path).symlink_metadata().is_ok();
-            let accumulates = jobs.get(task.job.0 as usize).is_some_and(|job| job.accumulates);
-            match caveat {
-                OutputCaveat::MultipleWriters => report.overwritten_paths.push(path.to_vec()),
-                OutputCaveat::Deleted if exists_locally() && !version_index.is_written_by_successor(*task, path) => {
+        let jobs_with_immediate_deletions = batch.jobs_with_immediate_deletions();
+        for ((caveat, path), task) in &versions.caveats {
+            let warning = match caveat {
+                OutputCaveat::LostAppend => {
+                    contested.push(path.to_vec());
+                    continue;
+                }
+                OutputCaveat::Deleted if batch_has_finished && !versions.is_written_after_deletion(*task, path) => {
                     report.deleted_paths.push(path.to_vec());
+                    let is_gone = resolve_path(&batch.root, path).symlink_metadata().is_err();
+                    // A successor that runs in the project may have created the file again.
+                    if is_gone || jobs_with_immediate_deletions.contains(&task.job) {
+                        continue;
+                    }
+                    FileWarning::NotDeleted
                 }
-                OutputCaveat::Edited => report.edited_paths.push(path.to_vec()),
-                OutputCaveat::ContestedCache => report.contested_cache_dirs.push(path.to_vec()),
-                OutputCaveat::ContestedInput => report.contested_inputs.push(path.to_vec()),
-                OutputCaveat::NotExecutable => report.non_executable_paths.push(path.to_vec()),
-                OutputCaveat::UncertainMode => report.uncertain_mode_paths.push(path.to_vec()),
-                OutputCaveat::NotWritten => report.unwritten_paths.push(unescape_glob(path)),
-                // For this caveat, `path` is an output pattern that may also match older files.
-                OutputCaveat::MayMatchOldFiles if batch_has_finished && !accumulates => stale_search.scan(path),
-                OutputCaveat::Deleted
-                | OutputCaveat::MayMatchOldFiles
-                | OutputCaveat::OldInput
-                | OutputCaveat::PossiblyOldInput => {}
-            }
+                OutputCaveat::MultipleWriters => FileWarning::LastWriterWins,
+                OutputCaveat::NotExecutable => FileWarning::NotExecutable,
+                OutputCaveat::UncertainMode => FileWarning::UncertainMode,
+                OutputCaveat::NotWritten
+                | OutputCaveat::Edited
+                | OutputCaveat::ContestedCache
+                | OutputCaveat::ContestedInput
+                | OutputCaveat::OldInput => FileWarning::FromOlderRelease,
+                OutputCaveat::Deleted | OutputCaveat::MayMatchOldFiles | OutputCaveat::PossiblyOldInput => continue,
+            };
+            report.warnings.entry(warning).or_default().push(path.to_vec());
         }
-        report.stale_paths = stale_search
-            .stale_paths
-            .into_iter()
-            .map(|path| path.to_vec())
-            .filter(|path| report.deleted_paths.binary_search(path).is_err())
-            .collect();
+        report.add_error(ResultError::SeveralWriters, contested);
+        report.add_error(ResultError::EditedLocally, edited);
+        report.add_error(ResultError::Blocked, blocked);
+        report.errors.extend(axes::find_early_axes(versions, batch));
         report
+    }
+
+    fn add_error(&mut self, to_error: fn(Vec<Vec<u8>>) -> ResultError, mut paths: Vec<Vec<u8>>) {
+        paths.sort_unstable();
+        paths.dedup();
+        if !paths.is_empty() {
+            self.errors.push(to_error(paths));
+        }
     }
 }

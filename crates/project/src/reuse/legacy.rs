@@ -1,6 +1,5 @@
 //! Computes the identities that batch formats up to 5 store instead of signatures. This code is frozen with them.
 
-use std::collections::BTreeSet;
 use std::path::Path;
 
 use titan_manager::journal::TaskIdentity;
@@ -8,7 +7,6 @@ use titan_proto::files::BlobId;
 use titan_spec::paths::path_to_bytes;
 
 use crate::files::contents::InputListing;
-use crate::reads::OldInputs;
 use crate::reads::named::NamedFiles;
 
 /// Maximum number of named files that a task is assumed to have created.
@@ -19,12 +17,11 @@ pub(super) struct LegacySignature {
     definition: BlobId,
     has_listings: bool,
     own_inputs: Option<BlobId>,
-    old_outputs: BTreeSet<BlobId>,
 }
 
 impl LegacySignature {
     pub(super) fn new(definition: BlobId) -> Self {
-        Self { definition, has_listings: false, own_inputs: None, old_outputs: BTreeSet::new() }
+        Self { definition, has_listings: false, own_inputs: None }
     }
 
     pub(super) fn add_environment(&mut self, hash: BlobId) {
@@ -34,11 +31,6 @@ impl LegacySignature {
     pub(super) fn add_inputs(&mut self, own: &InputListing) {
         self.has_listings = true;
         self.own_inputs = (!own.digests.is_empty()).then_some(own.identity);
-    }
-
-    pub(super) fn add_old_outputs(&mut self, old_inputs: &OldInputs) {
-        let named = old_inputs.named_outputs.iter().map(|(path, blob)| BlobId::of_parts([&blob.0[..], path]));
-        self.old_outputs = named.chain(old_inputs.leftovers).collect();
     }
 
     /// Returns the identities that an equal task would have had with these shared inputs. Each matches only a task that
@@ -52,7 +44,7 @@ impl LegacySignature {
         let inputs = [shared, self.own_inputs, Some(self.definition)].into_iter().flatten();
         let base = if self.has_listings { BlobId::of_parts(inputs) } else { self.definition };
         let summand = |hash: BlobId| u128::from_le_bytes(TaskIdentity::from_sha256(hash).0);
-        let mut sum = self.old_outputs.iter().copied().map(summand).fold(0, u128::wrapping_add);
+        let mut sum = 0_u128;
         let mut not_before_ms = 0;
         let mut literal_files = Vec::new();
         for (path, file) in &named.0 {

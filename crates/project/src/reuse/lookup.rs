@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
-use titan_manager::journal::{BatchKey, PartList, SignaturePart, StoredSignature, TaskIdentity};
+use titan_manager::journal::{BatchKey, PartList, SignaturePart, StoredSignature, TaskIdentity, WorkdirKind};
 use titan_proto::id::JobId;
 use titan_spec::batch::{Batch, BatchKind, Job, ReusePolicy};
 
@@ -41,6 +41,8 @@ struct CurrentJob {
     name: String,
     /// Why the job always runs, if it does.
     rerun_reason: Option<RerunReason>,
+    /// Whether the user has said that the job's commands name all files that they read.
+    names_all_reads: bool,
     is_synced: bool,
     is_temporary: bool,
 }
@@ -82,7 +84,7 @@ impl ResultIndex {
         let rerun_reason = |job: &Job| match job.reuse {
             ReusePolicy::Never => Some(RerunReason::NeverReused),
             ReusePolicy::Forced => Some(RerunReason::Forced),
-            ReusePolicy::Allowed => {
+            ReusePolicy::Allowed | ReusePolicy::Requested => {
                 let service = *batch.services_used_by(job).intersection(&passing_services).next()?;
                 Some(RerunReason::ServiceData(batch.jobs[service.0 as usize].name.clone()))
             }
@@ -90,6 +92,7 @@ impl ResultIndex {
         let jobs = batch.jobs.iter().map(|job| CurrentJob {
             name: job.name.clone(),
             rerun_reason: rerun_reason(job),
+            names_all_reads: job.reuse == ReusePolicy::Requested,
             is_synced: job.sync.is_some(),
             is_temporary: job.derived.temporary_for.is_some(),
         });
@@ -111,6 +114,9 @@ impl ResultIndex {
         let job = &self.jobs[job.0 as usize];
         if let Some(reason) = &job.rerun_reason {
             return Err(reason.clone());
+        }
+        if signature.workdir != WorkdirKind::Scratch && !job.names_all_reads {
+            return Err(RerunReason::UnknownReads);
         }
         Ok(Query { job, signature, stored: signature.to_stored(), named_files: signature.named_files.to_parts() })
     }
@@ -154,6 +160,20 @@ impl ResultIndex {
             }
         }
         Err(reason.unwrap_or_else(|| self.missing_result_reason(query)))
+    }
+
+    /// Claims the result that a task had before the batch was resumed, if that still matches the task.
+    pub(super) fn find_own(&self, query: &Query<'_>, claims: &mut Claims) -> Result<ResultId, RerunReason> {
+        let job = self.job_names.binary_search(&query.job.name).or(Err(RerunReason::Reopened))?;
+        let mut reason = RerunReason::Reopened;
+        for id in self.record.jobs[&query.job.name].indexes_with_key(query.stored.key).map(|index| (job, index)) {
+            match self.compare(self.task(id), query) {
+                Ok(()) if self.task(id).run == self.own_batch && claims.claim(id) => return Ok(id),
+                Ok(()) => {}
+                Err(difference) => reason = difference,
+            }
+        }
+        Err(reason)
     }
 
     /// The results of a resumed batch have replaced those of earlier batches in the record.

@@ -19,8 +19,8 @@ use crate::files::listing::{self, FileStamp};
 #[derive(Debug, Clone)]
 pub struct ReusedResult {
     pub(crate) files: Vec<ReusedFile>,
-    /// The earlier task's warnings, by path.
-    pub(crate) caveats: Vec<(LocalPath, OutputCaveat)>,
+    /// The inputs that the earlier task deleted.
+    pub(crate) deleted_paths: Vec<LocalPath>,
 }
 
 #[derive(Debug, Clone)]
@@ -69,6 +69,11 @@ pub(super) struct OutputChecker<'a> {
 impl OutputChecker<'_> {
     /// Fails unless all files of a result are available. If `may_be_absent`, only its symlinks must be.
     pub(super) fn check(&self, result: &RecordedResult, may_be_absent: bool) -> Result<ReusedResult, RerunReason> {
+        let with_caveat =
+            |wanted| result.caveats.iter().filter(move |(_, caveat)| *caveat == wanted).map(|(path, _)| path);
+        if let Some(path) = with_caveat(OutputCaveat::NotWritten).next() {
+            return Err(RerunReason::OutputNotInPlace(path.to_vec()));
+        }
         let mut files = Vec::with_capacity(result.files.len());
         for (file, attributes) in &result.files {
             let (attributes, state) = match self.check_file(file, *attributes) {
@@ -78,7 +83,7 @@ impl OutputChecker<'_> {
             };
             files.push(ReusedFile { file: file.clone(), attributes, state });
         }
-        Ok(ReusedResult { files, caveats: result.caveats.clone() })
+        Ok(ReusedResult { files, deleted_paths: with_caveat(OutputCaveat::Deleted).cloned().collect() })
     }
 
     /// Returns `None` if an output is neither intact nor restorable.

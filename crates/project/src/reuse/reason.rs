@@ -18,6 +18,8 @@ pub enum RerunReason {
     Forced,
     #[error("it has reuse = false")]
     NeverReused,
+    #[error("it declares no files, so Titan cannot see what it reads; declare them, or set reuse = true in its job")]
+    UnknownReads,
     #[error("it is a service, or uses one that has state or inputs")]
     Service,
     #[error("tasks may pass data through the service '{0}', which does not set stateful = false")]

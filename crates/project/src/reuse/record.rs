@@ -4,6 +4,7 @@
 //! time, and the newer one wins. A batch can therefore be added twice, or after a newer one.
 //!
 //! - [`edits`]: finds the outputs that the user has edited.
+//! - `old_outputs`: finds the outputs that they have not edited, which a new run hides from its tasks.
 //! - [`merge`]: adds a batch to a record.
 //! - [`store`]: finds, reads and writes the files of records.
 //!
@@ -11,6 +12,7 @@
 
 pub mod edits;
 mod merge;
+mod old_outputs;
 pub mod store;
 #[cfg(test)]
 mod tests;
@@ -25,13 +27,12 @@ use titan_config::values::combine::ValueRow;
 use titan_manager::journal::{
     BatchKey, CommittedFile, FileAttributes, OutputCaveat, PartList, ResultOrigin, StoredSignature, TaskIdentity,
 };
-use titan_proto::files::{BlobId, LocalPath, parent_dirs};
+use titan_proto::files::{BlobId, LocalPath};
 use titan_spec::batch::Job;
 use titan_spec::batch_file::last_run::LastRun;
 
 use crate::files::contents::content_at;
 use crate::files::digest::FileDigest;
-use crate::files::output_catalog::OutputCatalog;
 use crate::snapshot::SharedInputs;
 
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -43,8 +44,11 @@ pub struct Record {
     /// The files that tasks have written, by local path.
     #[serde(deserialize_with = "merge_spellings")]
     pub(super) written: BTreeMap<LocalPath, WrittenFile>,
-    /// The directories that tasks have created.
+    /// The directories that tasks have created or changed.
     pub(super) written_dirs: BTreeSet<LocalPath>,
+    /// The directories that did not exist before a task's outputs were committed. They have their own section in the file.
+    #[serde(skip)]
+    created_dirs: BTreeSet<LocalPath>,
     /// What `titan report` and `titan fetch` have written into the project, by path.
     pub(super) exports: BTreeMap<Vec<u8>, FileDigest>,
 }
@@ -105,7 +109,8 @@ pub(super) enum NotReusable {
 pub(super) struct RecordedResult {
     pub(super) origin: ResultOrigin,
     pub(super) files: Vec<(CommittedFile, Option<FileAttributes>)>,
-    /// Inputs that the task deleted, declared outputs that it did not write, and patterns that may match older files.
+    /// Inputs that the task deleted. Up to 0.6.0, also declared outputs that it did not write, and patterns that may
+    /// match older files.
     pub(super) caveats: Vec<(LocalPath, OutputCaveat)>,
     pub(super) named_files: Option<PartList>,
 }
@@ -203,36 +208,15 @@ impl Record {
         Some(run)
     }
 
-    /// Returns the files in `root` that a job has created in any run, or the output directories that they are in.
-    pub fn created_paths(&self, job: &Job, root: &Path) -> BTreeSet<Vec<u8>> {
-        let catalog = OutputCatalog::new(std::slice::from_ref(job), root);
-        let mut paths = BTreeSet::new();
-        for (path, file) in &self.written {
-            if file.was_created && file.job == job.name && root.join(path).symlink_metadata().is_ok() {
-                let output_dir = parent_dirs(path).find(|dir| !catalog.producers(dir).is_empty());
-                paths.insert(output_dir.unwrap_or(path).to_vec());
-            }
-        }
-        paths
-    }
-
-    /// Returns `true` if a task has created the file at `path` in `root`, and it is unchanged.
-    pub fn is_unedited_output(&self, root: &Path, path: &LocalPath) -> bool {
-        let current_blob = || content_at(&root.join(path)).ok()?.blob();
-        self.written
-            .get(path)
-            .is_some_and(|file| file.was_created && current_blob().is_some_and(|blob| file.has_version(blob)))
+    /// Returns the files in `root` that a job has written last, in any run.
+    pub fn written_paths(&self, job: &Job, root: &Path) -> Vec<LocalPath> {
+        let files = self.written.iter().filter(|(path, file)| file.job == job.name && root.join(path).exists());
+        files.map(|(path, _)| path.clone()).collect()
     }
 
     /// Returns `true` if a task has written the file at `path` without getting it.
     pub(crate) fn was_created(&self, path: &LocalPath) -> bool {
         self.written.get(path).is_some_and(|file| file.was_created)
-    }
-
-    /// Returns the files that tasks have created without declaring them, each with the name of the job.
-    pub(crate) fn undeclared_outputs(&self) -> impl Iterator<Item = (&LocalPath, &str)> {
-        let files = self.written.iter().filter(|(_, file)| file.was_created && !file.is_declared);
-        files.map(|(path, file)| (path, file.job.as_str()))
     }
 
     /// Forgets the results that nothing in the project confirms.

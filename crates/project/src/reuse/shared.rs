@@ -15,7 +15,6 @@ use titan_spec::output_check::canonical_path;
 use super::reason::{Change, RerunReason};
 use super::record::{Record, RecordedRun};
 use crate::files::digest::{FileDigest, is_in_python_cache};
-use crate::files::output_catalog::OutputCatalog;
 use crate::snapshot::{InputSnapshot, SharedInputs};
 
 /// The identity of the current inputs, whether they are synced, and the batch and identity of the earlier ones.
@@ -27,6 +26,8 @@ pub(super) struct SharedInputComparer {
     current: BTreeMap<BlobId, SharedInputs>,
     /// The paths in a synced project whose contents do not count.
     ignored_paths: BTreeSet<LocalPath>,
+    /// The declared outputs that are hidden from tasks, although an earlier copy of the project may have had them.
+    hidden_paths: BTreeSet<LocalPath>,
     results: Mutex<BTreeMap<Comparison, Result<(), RerunReason>>>,
     /// The result of [`Self::equivalents`] for each current set.
     equivalents: BTreeMap<BlobId, OnceLock<Vec<BlobId>>>,
@@ -36,9 +37,14 @@ impl SharedInputComparer {
     pub(super) fn new(batch: &Batch, snapshot: &InputSnapshot, record: &Record) -> Self {
         let current = snapshot.summarize();
         let equivalents = current.keys().map(|identity| (*identity, OnceLock::new())).collect();
-        let has_sync = batch.jobs.iter().any(|job| job.sync.is_some());
-        let ignored_paths = if has_sync { ignored_paths(batch, record) } else { BTreeSet::new() };
-        Self { current, ignored_paths, results: Mutex::default(), equivalents }
+        let mut comparer = Self { current, equivalents, ..Self::default() };
+        if batch.jobs.iter().any(|job| job.sync.is_some()) {
+            let old_paths = batch.old_outputs().0.iter().map(|old| &old.path);
+            let is_declared = |path: &&LocalPath| record.written.get(*path).is_some_and(|file| file.is_declared);
+            comparer.hidden_paths = old_paths.filter(is_declared).cloned().collect();
+            comparer.ignored_paths = own_files(batch);
+        }
+        comparer
     }
 
     /// Fails with the first difference between two sets. The earlier one is from the batch `run`.
@@ -114,23 +120,14 @@ impl SharedInputComparer {
         let is_output_dir = digest.is_none_or(|digest| digest == FileDigest::Directory)
             && (first_below.is_some_and(|(below, _)| below.starts_with(&dir_prefix))
                 || record.written_dirs.contains(path));
-        is_from_run || is_output_dir || self.ignored_paths.contains(path)
+        let is_hidden = digest.is_none() && self.hidden_paths.contains(path);
+        is_from_run || is_output_dir || is_hidden || self.ignored_paths.contains(path)
     }
 }
 
-/// Returns the paths of the batch file, whose meaning is part of each signature, of the reports on the batch, and of the
-/// declared outputs that tasks have created.
-///
-/// The content of a file that tasks have only modified counts, because the user may edit it as a source too.
-fn ignored_paths(batch: &Batch, record: &Record) -> BTreeSet<LocalPath> {
+/// Returns the paths of the batch file, whose meaning is part of each signature, and of the reports on the batch.
+fn own_files(batch: &Batch) -> BTreeSet<LocalPath> {
     let BatchKind::File(file) = &batch.kind else { return BTreeSet::new() };
-    let own_files = [&file.path].into_iter().chain(&batch.output.report_path).chain(&batch.output.metrics_path);
-    let own_files =
-        own_files.map(|path| LocalPath::in_project(&batch.root, canonical_path(&batch.working_dir.join(path))));
-    let catalog = OutputCatalog::new(&batch.jobs, &batch.root);
-    let outputs = record.written.iter().filter(|(path, written)| {
-        let is_omitted_output = written.is_declared && file.omitted_jobs.contains(&written.job);
-        written.was_created && (is_omitted_output || !catalog.producers(path).is_empty())
-    });
-    outputs.map(|(path, _)| path.clone()).chain(own_files).collect()
+    let paths = [&file.path].into_iter().chain(&batch.output.report_path).chain(&batch.output.metrics_path);
+    paths.map(|path| LocalPath::in_project(&batch.root, canonical_path(&batch.working_dir.join(path)))).collect()
 }

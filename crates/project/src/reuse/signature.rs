@@ -15,7 +15,7 @@ use crate::files::contents::InputListing;
 use crate::files::digest::{FileDigest, is_in_python_cache, short_hash};
 use crate::files::part_list::part_list;
 use crate::reads::named::NamedFiles;
-use crate::reads::{OldInputs, Place, ResolvedReads};
+use crate::reads::{Place, ResolvedReads};
 
 #[derive(Debug, Clone)]
 pub struct TaskSignature {
@@ -88,9 +88,8 @@ impl TaskSignature {
         self.legacy.add_inputs(own);
     }
 
-    /// Adds what the listings do not show: the jobs that the files come from, the files that the task reads in place,
-    /// and the old outputs in its copy of the project, which do not count as shared inputs.
-    pub(crate) fn add_reads(&mut self, resolved: &ResolvedReads, old_inputs: &OldInputs) {
+    /// Adds what the listings do not show: the jobs that the files come from, and the files that the task reads in place.
+    pub(crate) fn add_reads(&mut self, resolved: &ResolvedReads) {
         for (place, file) in &resolved.files {
             let is_sent = matches!(place, Place::Own(_) | Place::Chunk);
             if let Some(version) = file.source.version().filter(|version| is_sent && !version.content.is_unchanged()) {
@@ -98,13 +97,6 @@ impl TaskSignature {
             }
         }
         self.named_files = Arc::clone(&resolved.named_files);
-        for (path, blob) in &old_inputs.named_outputs {
-            self.add(SignaturePart::File(path.clone()), *blob);
-        }
-        if let Some(hash) = old_inputs.leftovers {
-            self.add(SignaturePart::OldOutputs, hash);
-        }
-        self.legacy.add_old_outputs(old_inputs);
     }
 
     pub fn to_stored(&self) -> StoredSignature {

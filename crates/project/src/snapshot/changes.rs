@@ -4,27 +4,24 @@
 //! that depend on it.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::io;
 use std::path::Path;
 
-use titan_manager::journal::{CommittedContent, OutputNoteKind, RecoveredState};
+use titan_manager::journal::{CommittedContent, FileAttributes, InputVersion, OutputNoteKind, RecoveredState};
 use titan_platform::timestamps;
-use titan_proto::files::BlobId;
-use titan_proto::files::TaskPath;
+use titan_proto::files::{BlobId, LocalPath, TaskPath};
 use titan_proto::id::TaskId;
 use titan_spec::batch::{Batch, InputSpec};
-use titan_spec::paths::{DeclaredInput, path_from_bytes};
+use titan_spec::paths::DeclaredInput;
 use titan_store::hash::hash_file;
 use titan_store::versions::VersionStore;
 
 use super::{ContentLocation, InputSnapshot, SnapshotEntry, SnapshotEntryKind, list_shared_inputs};
 use crate::environment::JobEnvironments;
 use crate::files::InputError;
-use crate::files::contents::content_at;
+use crate::files::contents::{content_at, is_version};
 use crate::files::listing::{self, InputFile, InputFileKind};
 
-/// The paths that differ from the batch's input snapshot. Outputs of the batch are included only if the user has edited
-/// them.
+/// The paths that differ from the batch's input snapshot. Outputs of the batch are not included.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct InputChanges {
     /// Files that were modified or deleted.
@@ -33,92 +30,67 @@ pub struct InputChanges {
     /// The subset of `modified_paths` of which the snapshot has no copy, so that the old content is lost on this
     /// machine. Hosts may still have it cached.
     pub unrecoverable_paths: BTreeSet<Vec<u8>>,
-    /// The outputs that the user has edited, each as the task that wrote it and its path.
-    edited_outputs: Vec<(TaskId, Vec<u8>)>,
 }
 
-impl InputChanges {
-    /// Marks the stored copies of the edited outputs as outdated, so that successors receive the user's edits instead.
-    pub fn accept_edited_outputs(&self, batch_dir: &Path) -> io::Result<()> {
-        let version_store = VersionStore::new(batch_dir);
-        for (task, path) in &self.edited_outputs {
-            version_store.mark_outdated(*task, path)?;
-        }
-        Ok(())
-    }
-
-    /// Records the outputs that successors may receive, and that the user has edited after they were committed.
-    fn add_edited_outputs(&mut self, batch: &Batch, version_store: &VersionStore, recovered: &RecoveredState) {
-        let mut histories: BTreeMap<&[u8], OutputHistory> = BTreeMap::new();
-        for (task, file) in
-            recovered.committed_files().flat_map(|(task, files)| files.iter().map(move |file| (task, file)))
-        {
-            if file.content != CommittedContent::Omitted {
-                histories.entry(&file.path).or_default().versions.push((task, file.content));
-            }
-        }
-        for note in recovered.output_notes.values().flatten() {
-            if note.kind == OutputNoteKind::Absent {
-                histories.remove(&note.path[..]);
-            }
-            if let (OutputNoteKind::Attributes(attributes), Some(history)) =
-                (&note.kind, histories.get_mut(&note.path[..]))
-            {
-                history.modes.push(attributes.mode);
-            }
-        }
-        let jobs_with_successors = batch.jobs_with_consumed_outputs();
-        for (path, history) in histories {
-            let tasks = history.versions.iter().map(|(task, _)| *task);
-            let mut tasks_with_successors = tasks
-                .filter(|task| jobs_with_successors.contains(&task.job) && !version_store.is_outdated(*task, path))
-                .peekable();
-            if tasks_with_successors.peek().is_some()
-                && (self.modified_paths.contains(path)
-                    || history.has_edit_hidden_from_successors(&batch.root.join(path_from_bytes(path)), version_store))
-            {
-                self.modified_paths.insert(path.to_vec());
-                self.edited_outputs.extend(tasks_with_successors.map(|task| (task, path.to_vec())));
-            }
+/// Returns the outputs that successors may receive, and that have been edited since they were committed. Each is the
+/// task that wrote it, and its path.
+pub fn edited_outputs(batch: &Batch, batch_dir: &Path, recovered: &RecoveredState) -> Vec<(TaskId, LocalPath)> {
+    let mut histories: BTreeMap<&LocalPath, OutputHistory> = BTreeMap::new();
+    for (task, files) in recovered.committed_files() {
+        for file in files.iter().filter(|file| file.content != CommittedContent::Omitted) {
+            histories.entry(&file.path).or_default().versions.push((task, file.content));
         }
     }
+    for note in recovered.output_notes.values().flatten() {
+        match (&note.kind, histories.get_mut(&note.path)) {
+            (OutputNoteKind::Attributes(attributes), Some(history)) => history.attributes.push(*attributes),
+            (OutputNoteKind::DeletedInput(version), Some(history)) => history.deleted_input = Some(*version),
+            _ => {}
+        }
+    }
+    let (jobs_with_successors, version_store) = (batch.jobs_with_consumed_outputs(), VersionStore::new(batch_dir));
+    let mut edits = Vec::new();
+    for (path, history) in histories {
+        let mut tasks: Vec<TaskId> = history.versions.iter().map(|(task, _)| *task).collect();
+        tasks.retain(|task| jobs_with_successors.contains(&task.job) && !version_store.is_outdated(*task, path));
+        if !tasks.is_empty() && history.is_edited(&batch.root.join(path)) {
+            edits.extend(tasks.into_iter().map(|task| (task, path.clone())));
+        }
+    }
+    edits
 }
 
 /// The versions and modes that tasks have committed at one path.
 #[derive(Default)]
 struct OutputHistory {
     versions: Vec<(TaskId, CommittedContent)>,
-    modes: Vec<u32>,
+    attributes: Vec<FileAttributes>,
+    /// The version that a task has deleted. It stays in the project until the batch ends.
+    deleted_input: Option<InputVersion>,
 }
 
 impl OutputHistory {
-    /// Returns `true` if the user has changed the local file at `path`, but successors would still receive the version
-    /// that a task committed.
-    fn has_edit_hidden_from_successors(&self, path: &Path, version_store: &VersionStore) -> bool {
+    /// Returns `true` if the local file at `path` is none of the versions. A missing file is written again instead.
+    fn is_edited(&self, path: &Path) -> bool {
+        let Ok(link_metadata) = path.symlink_metadata() else { return false };
         let contents = || self.versions.iter().map(|(_, content)| *content);
-        let has_stored_version =
-            contents().filter_map(CommittedContent::blob).any(|blob| version_store.path(blob).exists());
-        let was_directory = contents().any(CommittedContent::is_directory);
         let is_new_content = |blob: Option<BlobId>| contents().all(|content| content.blob() != blob);
-        match path.metadata() {
-            _ if path.is_symlink() && contents().any(CommittedContent::is_symlink) => {
-                // Still a symlink: check whether its target has changed.
-                has_stored_version && content_at(path).is_ok_and(|content| is_new_content(content.blob()))
-            }
-            Ok(metadata) if metadata.is_file() && has_stored_version => {
-                let is_new_mode =
-                    !self.modes.is_empty() && !self.modes.contains(&listing::file_attributes(&metadata).mode);
-                is_new_mode || hash_file(path).is_ok_and(|blob| is_new_content(Some(blob)))
-            }
-            // A directory has replaced a file.
-            Ok(metadata) if metadata.is_dir() => has_stored_version && !was_directory,
-            // A file has replaced a directory.
-            Ok(_) => contents().all(CommittedContent::is_directory),
-            // The user, rather than a task, has deleted the path.
-            Err(_) => {
-                contents().all(|content| content != CommittedContent::Deleted) && (has_stored_version || was_directory)
-            }
+        if !contents().any(CommittedContent::exists) {
+            return link_metadata.is_file()
+                && self.deleted_input.is_some_and(|version| !is_version(path, &link_metadata, version));
         }
+        if link_metadata.is_symlink() && contents().any(CommittedContent::is_symlink) {
+            return content_at(path).is_ok_and(|content| is_new_content(content.blob()));
+        }
+        let Ok(metadata) = path.metadata() else { return false };
+        if metadata.is_dir() {
+            return !contents().any(CommittedContent::is_directory);
+        }
+        let current = listing::file_attributes(&metadata);
+        let has_new_mode = !self.attributes.is_empty() && self.attributes.iter().all(|old| old.mode != current.mode);
+        // Hashing every output would take as long as many tasks do.
+        let is_untouched = self.attributes.contains(&current) && !timestamps::can_miss_writes(path);
+        has_new_mode || (!is_untouched && hash_file(path).is_ok_and(|blob| is_new_content(Some(blob))))
     }
 }
 
@@ -164,7 +136,6 @@ impl InputSnapshot {
             changes.added_paths.extend(added_paths.map(|task_path| task_path.local_path().to_vec()));
         }
         changes.unrecoverable_paths.retain(|path| changes.modified_paths.contains(path));
-        changes.add_edited_outputs(batch, &VersionStore::new(batch_dir), recovered);
         if let Some(environments) = JobEnvironments::read(batch, batch_dir, self.legacy_venv_key) {
             environments.add_changed_files(batch, batch_dir, &mut changes.modified_paths);
         }
@@ -180,20 +151,21 @@ fn is_unchanged(snapshot_entry: &SnapshotEntry, current_file: &InputFile) -> boo
             let has_same_content = || hash_file(&current_file.local_path).is_ok_and(|hash| hash == *blob);
             is_confirmed_by_stamp || (snapshot_entry.mode == current_file.mode && has_same_content())
         }
-        (SnapshotEntryKind::Symlink { target }, InputFileKind::Symlink { target: current_target }) => {
-            target == current_target
-        }
+        (
+            SnapshotEntryKind::Symlink { target } | SnapshotEntryKind::ExternalSymlink { target, .. },
+            InputFileKind::Symlink { target: current_target },
+        ) => target == current_target,
         (SnapshotEntryKind::Directory, InputFileKind::Directory) => snapshot_entry.mode == current_file.mode,
         _ => false,
     }
 }
 
-/// Returns the paths at which the batch's tasks have committed outputs. Deletions are not included.
+/// Returns the paths at which the batch's tasks have committed outputs, or have deleted files.
 fn committed_output_paths(recovered: &RecoveredState) -> BTreeSet<TaskPath> {
     recovered
         .committed_files()
         .flat_map(|(_, files)| files)
-        .filter(|file| file.content.exists())
+        .filter(|file| file.content != CommittedContent::Omitted)
         .map(|file| file.path.task_path(file.prefix_len as usize))
         .collect()
 }

@@ -25,7 +25,7 @@ use std::{fs, io};
 
 use serde::{Deserialize, Serialize};
 use titan_config::paths::resolve_path;
-use titan_proto::files::{BlobId, ContentSource, FileEntry, FileEntryKind, TaskPath};
+use titan_proto::files::{BlobId, ContentSource, FileEntry, FileEntryKind, TaskPath, is_safe_symlink};
 use titan_proto::id::JobId;
 use titan_spec::batch::Batch;
 use titan_store::BatchStore;
@@ -36,7 +36,7 @@ use crate::checksummed::{read_checksummed, write_checksummed};
 use crate::files::contents::{BlobSource, InputListing, InputListingBuilder};
 use crate::files::listing::FileStamp;
 use crate::files::{InputError, credentials};
-pub use changes::{InputChanges, modified_task_inputs};
+pub use changes::{InputChanges, edited_outputs, modified_task_inputs};
 pub(crate) use summary::SharedInputs;
 pub use take::{list_shared_inputs, take};
 
@@ -86,6 +86,12 @@ enum SnapshotEntryKind {
     },
     /// A directory that is included only because it is a parent of an input. See [`crate::files::implied_dirs`].
     ImpliedDirectory,
+    /// A symlink to existing files outside the task directory. Since batch format 7.
+    ExternalSymlink {
+        target: Vec<u8>,
+        /// Changes when those files do. See [`crate::files::links::hash_target`].
+        target_hash: BlobId,
+    },
 }
 
 /// Where the content of a snapshot's file is read from.
@@ -218,6 +224,7 @@ impl InputSnapshot {
         let data_path: Arc<Path> = batch_dir.join(SNAPSHOT_DIR).join(DATA_FILE).into();
         let mut builder = InputListingBuilder::default();
         let version_store = VersionStore::new(batch_dir);
+        let mut dangling_links = Vec::new();
         for SnapshotEntry { task_path, mode, mtime_ns, kind } in
             self.input_set_of(job).into_iter().flat_map(|set| &set.entries)
         {
@@ -228,7 +235,15 @@ impl InputSnapshot {
                     continue;
                 }
                 SnapshotEntryKind::Directory => (FileEntryKind::Directory, None),
-                SnapshotEntryKind::Symlink { target } => (FileEntryKind::Symlink { target: target.clone() }, None),
+                SnapshotEntryKind::Symlink { target } => {
+                    if !is_safe_symlink(task_path, target) {
+                        dangling_links.push(task_path.to_vec());
+                    }
+                    (FileEntryKind::Symlink { target: target.clone() }, None)
+                }
+                SnapshotEntryKind::ExternalSymlink { target, target_hash } => {
+                    (FileEntryKind::Symlink { target: target.clone() }, Some(*target_hash))
+                }
                 &SnapshotEntryKind::File { size_bytes, blob, ref location, .. } => {
                     let (path, offset, version_store) = match location {
                         ContentLocation::InDataFile(offset) => (Arc::clone(&data_path), *offset, None),
@@ -247,7 +262,7 @@ impl InputSnapshot {
             };
             builder.add(to_file_entry(kind), blob);
         }
-        builder.finish()
+        InputListing { dangling_links, ..builder.finish() }
     }
 }
 

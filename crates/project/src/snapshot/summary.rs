@@ -45,6 +45,9 @@ fn digest(entry: &SnapshotEntry) -> FileDigest {
     let content = match &entry.kind {
         SnapshotEntryKind::File { blob, .. } => CommittedContent::File(*blob),
         SnapshotEntryKind::Symlink { target } => symlink_content(target),
+        SnapshotEntryKind::ExternalSymlink { target, target_hash } => {
+            CommittedContent::Symlink(BlobId::of_parts([&target_hash.0[..], target]))
+        }
         SnapshotEntryKind::Directory | SnapshotEntryKind::ImpliedDirectory => CommittedContent::Directory,
     };
     FileDigest::new(content, entry.mode)

@@ -3,18 +3,19 @@
 //!
 //! The snapshot consists of a *manifest*, which lists all files, and a *data file*, which holds the copied contents.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
+use std::hash::{BuildHasher, RandomState};
 use std::io::{self, BufWriter, Write};
 use std::os::unix::ffi::OsStringExt;
 use std::path::Path;
 
 use rayon::prelude::*;
 use titan_fs::{create_private_dir_all, create_private_file, sync};
-use titan_proto::files::{BlobId, FileEntry, TaskPath};
+use titan_proto::files::{BlobId, FileEntry, LocalPath, TaskPath};
 use titan_proto::id::JobId;
 use titan_spec::batch;
-use titan_spec::batch::{Batch, Job};
+use titan_spec::batch::{Batch, Job, OldOutput};
 use titan_store::dir::SNAPSHOT_DIR;
 
 use super::{
@@ -28,7 +29,7 @@ use crate::files::hash_cache::HashCache;
 use crate::files::implied_dirs::ImpliedDirectories;
 use crate::files::listing::{FileStamp, InputFile, InputFileKind};
 use crate::files::project::{self, SharedFiles};
-use crate::files::{InputError, credentials};
+use crate::files::{InputError, credentials, links};
 
 /// Maximum total size of the non-source files that are copied, if the inputs as a whole exceed
 /// [`MAX_SNAPSHOT_DATA_BYTES`]. Users rarely edit non-source files, so copying more of them would only delay the start
@@ -44,7 +45,23 @@ const SOURCE_EXTENSIONS: [&str; 26] = [
 pub fn list_shared_inputs(batch: &Batch, job: &Job, batch_dir: Option<&Path>) -> Result<SharedFiles, InputError> {
     credentials::check_project_root(batch, job)?;
     let exclude_patterns = job.sync.as_ref().map(|sync| &sync.exclude[..]);
-    project::list_shared_files(&batch.root, exclude_patterns, &job.shared_inputs, &titan_directories(batch_dir))
+    let id = JobId(batch.jobs.iter().take_while(|other| other.name != job.name).count() as u32);
+    let is_hidden = |file: &InputFile| {
+        let paths = || [file.task_path.local_path(), LocalPath::in_project(&batch.root, &file.local_path)];
+        let is_old = |old: &OldOutput| old.is_hidden_from(id, job) && old.has_mtime(file.mtime_ns);
+        !batch.old_outputs().0.is_empty() && paths().iter().filter_map(|path| batch.old_outputs().get(path)).any(is_old)
+    };
+    // The inputs of single tasks are not known yet.
+    let may_be_produced = |path: &LocalPath| !job.inputs.is_empty() || batch.old_outputs().get(path).is_some();
+    let titan_dirs = titan_directories(batch_dir);
+    project::list_shared_files(
+        &batch.root,
+        exclude_patterns,
+        &job.shared_inputs,
+        &titan_dirs,
+        &is_hidden,
+        &may_be_produced,
+    )
 }
 
 /// Takes a snapshot, replacing any earlier one.
@@ -57,11 +74,16 @@ pub fn take(
     on_listed: &mut dyn FnMut(&Job, &SharedFiles),
 ) -> Result<InputSnapshot, InputError> {
     let environments = JobEnvironments::from_files(batch, batch_dir).map_err(InputError::InvalidEnvironment)?;
+    let updaters: BTreeSet<JobId> = batch.old_outputs().0.iter().filter_map(|old| old.updater).collect();
+    let inputs_key = |id: JobId| {
+        let job = &batch.jobs[id.0 as usize];
+        let visible_outputs = (job.accumulates, updaters.range(..=id).next_back(), &job.derived.earlier_outputs);
+        (&job.sync, &job.shared_inputs, visible_outputs)
+    };
     // Each distinct set of shared inputs, as the jobs that declare it and the files that it consists of.
     let mut listed_sets: Vec<(Vec<JobId>, Vec<InputFile>)> = Vec::new();
     for (job, job_id) in batch.jobs.iter().zip((0..).map(JobId)).filter(|(job, _)| job.has_shared_inputs()) {
-        let has_same_inputs = |other: &Job| (&other.sync, &other.shared_inputs) == (&job.sync, &job.shared_inputs);
-        match listed_sets.iter_mut().find(|(jobs, _)| has_same_inputs(&batch.jobs[jobs[0].0 as usize])) {
+        match listed_sets.iter_mut().find(|(jobs, _)| inputs_key(jobs[0]) == inputs_key(job_id)) {
             Some((jobs, _)) => jobs.push(job_id),
             None => {
                 let shared_files = list_shared_inputs(batch, job, Some(batch_dir))?;
@@ -81,10 +103,8 @@ pub fn take(
             &staging_dir.join(DATA_FILE),
             &cannot_store,
         )?;
-        let snapshot = InputSnapshot {
-            input_sets: build_input_sets(listed_sets, &copied_files, &batch.root)?,
-            legacy_venv_key: None,
-        };
+        let snapshot =
+            InputSnapshot { input_sets: build_input_sets(listed_sets, &copied_files, batch)?, legacy_venv_key: None };
         environments.write(&staging_dir).map_err(cannot_store)?;
         write_checksummed(&staging_dir.join(MANIFEST_FILE), &snapshot).map_err(cannot_store)?;
         let _ = fs::remove_dir_all(&snapshot_dir);
@@ -150,12 +170,25 @@ fn copy_to_data_file<'f>(
 fn build_input_sets(
     listed_sets: Vec<(Vec<JobId>, Vec<InputFile>)>,
     copied_files: &CopiedFiles,
-    root: &Path,
+    batch: &Batch,
 ) -> Result<Vec<SharedInputSet>, InputError> {
+    let root = &batch.root;
     let hash_cache = HashCache::open(root, root);
-    let build_entry = |InputFile { task_path, local_path, mode, mtime_ns, kind }: InputFile| {
+    let hash_target = |link: &InputFile| match batch.kind {
+        // A hash that no other run has keeps the tasks from being reused.
+        batch::BatchKind::File(_) => links::hash_target(link, batch.old_outputs())
+            .unwrap_or_else(|| BlobId::of(RandomState::new().hash_one(0).to_le_bytes())),
+        batch::BatchKind::Kernel | batch::BatchKind::Command => BlobId::default(),
+    };
+    let build_entry = |file: InputFile| {
+        let target_hash =
+            if file.is_external_symlink() && file.local_path.exists() { Some(hash_target(&file)) } else { None };
+        let InputFile { task_path, local_path, mode, mtime_ns, kind } = file;
         let kind = match kind {
             InputFileKind::Directory => SnapshotEntryKind::Directory,
+            InputFileKind::Symlink { target } if let Some(target_hash) = target_hash => {
+                SnapshotEntryKind::ExternalSymlink { target, target_hash }
+            }
             InputFileKind::Symlink { target } => SnapshotEntryKind::Symlink { target },
             InputFileKind::File { stamp } => match copied_files.get(&stamp) {
                 Some(&(offset, size_bytes, blob)) => {

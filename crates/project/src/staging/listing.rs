@@ -4,16 +4,18 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use titan_blobs::database::is_database;
-use titan_manager::journal::{CommittedContent, OutputCaveat};
+use titan_config::paths::resolve_path;
+use titan_manager::journal::CommittedContent;
 use titan_proto::files::{LocalPath, TaskPath};
+use titan_spec::paths::printable_path;
 
 use crate::files::contents::{InputHasher, InputListing};
 use crate::files::digest::FileDigest;
 use crate::files::implied_dirs::{ImpliedDirectories, is_occupied};
-use crate::files::listing::{InputFile, InputFileKind};
-use crate::files::version_file::{input_file_for_version, removal_entry};
+use crate::files::listing::InputFile;
+use crate::files::version_file::{input_file_for_version, is_edited, removal_entry};
 use crate::files::{InputError, OutputVersion, TaskFiles, companions};
-use crate::reads::{InputCaveats, Place, ResolvedFile, ResolvedReads, Source};
+use crate::reads::{Place, ResolvedFile, ResolvedReads, Source};
 
 use super::Purpose;
 
@@ -27,7 +29,6 @@ pub(super) struct ListingBuilder<'a> {
     absent_digests: Vec<(Vec<u8>, FileDigest)>,
     /// The paths of the entries that remove the journals of replaced databases.
     journal_removals: BTreeSet<TaskPath>,
-    caveats: InputCaveats,
 }
 
 impl<'a> ListingBuilder<'a> {
@@ -40,16 +41,16 @@ impl<'a> ListingBuilder<'a> {
             implied_dirs: ImpliedDirectories::for_outputs(&task_files.outputs),
             absent_digests: Vec::new(),
             journal_removals: BTreeSet::new(),
-            caveats: Vec::new(),
         }
     }
 
-    /// Returns the listing, and a caveat for each predecessor's file that the user has edited. Uses blocking I/O.
+    /// Uses blocking I/O. Fails if a version has been edited, unless `accepts_edit` selects it.
     pub(super) fn build(
         mut self,
         resolved: &ResolvedReads,
         purpose: Purpose<'_>,
-    ) -> Result<(InputListing, InputCaveats), InputError> {
+        accepts_edit: &dyn Fn(&Place, &OutputVersion) -> bool,
+    ) -> Result<InputListing, InputError> {
         let mut inherited_paths: BTreeSet<&[u8]> = BTreeSet::new();
         for (place, ResolvedFile { local_path, source }) in &resolved.files {
             if let (Place::Own(task_path), Some(_)) = (place, source.version()) {
@@ -61,7 +62,16 @@ impl<'a> ListingBuilder<'a> {
                     self.absent_digests.push((task_path.to_vec(), FileDigest::new(version.content, mode)));
                 }
                 (Place::Own(task_path), Source::Produced(version) | Source::Absent(version)) => {
-                    self.add_version(task_path, local_path, version)?;
+                    let file = input_file_for_version(task_path, self.root, local_path, version, &self.hasher)?;
+                    if !accepts_edit(place, version) {
+                        self.require_unedited(&file.local_path, local_path, version)?;
+                    }
+                    self.add_version(file, local_path, version);
+                }
+                (Place::Chunk | Place::Stdin | Place::Named(_), Source::Produced(version))
+                    if matches!(purpose, Purpose::Attempt(_)) && !accepts_edit(place, version) =>
+                {
+                    self.require_unedited(&resolve_path(self.root, local_path), local_path, version)?;
                 }
                 (Place::Own(task_path), Source::Project(Some(file))) if !self.overlay.contains_key(task_path) => {
                     self.implied_dirs.add_parents(task_path, &file.local_path);
@@ -88,22 +98,19 @@ impl<'a> ListingBuilder<'a> {
         listing.digests.extend(self.absent_digests);
         listing.implied_directories =
             self.implied_dirs.into_entries(self.root, |task_path| is_occupied(task_path, &listing.entries));
-        Ok((listing, self.caveats))
+        Ok(listing)
     }
 
-    fn add_version(
-        &mut self,
-        task_path: &TaskPath,
-        path: &LocalPath,
-        version: &OutputVersion,
-    ) -> Result<(), InputError> {
-        let file = input_file_for_version(task_path, self.root, path, version, &self.hasher)?;
-        if let CommittedContent::File(blob) = version.content {
-            if let InputFileKind::File { stamp } = file.kind
-                && self.hasher.get_or_compute_hash(&file.local_path, stamp)? != blob
-            {
-                self.caveats.push((OutputCaveat::Edited, path.clone()));
-            }
+    fn require_unedited(&self, file: &Path, path: &LocalPath, version: &OutputVersion) -> Result<(), InputError> {
+        if is_edited(file, path, version, &self.hasher)? {
+            return Err(InputError::EditedOutput(printable_path(path)));
+        }
+        Ok(())
+    }
+
+    fn add_version(&mut self, file: InputFile, path: &LocalPath, version: &OutputVersion) {
+        let task_path = &file.task_path;
+        if let CommittedContent::File(_) = version.content {
             // The shared inputs may contain journal files of an older version of this database, such as `a.db-wal`,
             // which would corrupt the new version. Remove them. The new version's own journal files sort after the
             // database, so they replace their removal entries.
@@ -119,6 +126,5 @@ impl<'a> ListingBuilder<'a> {
             self.implied_dirs.add_parents(task_path, path.as_path());
         }
         self.overlay.insert(task_path.clone(), file);
-        Ok(())
     }
 }

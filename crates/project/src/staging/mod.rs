@@ -9,7 +9,6 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use titan_manager::journal::{JournalEntry, OutputNote, OutputNoteKind};
 use titan_platform::sync::lock;
 use titan_proto::command::{CHECKPOINT_ARCHIVE_PATH, VERSION_STORE_PATH};
 use titan_proto::files::{BlobId, CACHE_REQUEST_PATH, FileEntry, FileEntryKind, FileSetId, LocalPath, TaskPath};
@@ -18,15 +17,14 @@ use titan_spec::batch::reads::TaskChunk;
 use titan_spec::batch::{Batch, Read};
 use titan_spec::paths::{DeclaredInput, path_to_bytes};
 use titan_store::dir::BatchDir;
-use titan_store::journal::BatchJournal;
 
 use crate::environment::{EnvironmentHashes, JobEnvironments};
 use crate::files::chunk::{ChunkOptions, SplitCache};
 use crate::files::contents::{InputHasher, InputListing};
 use crate::files::implied_dirs::ImpliedDirectories;
 use crate::files::listing::list;
-use crate::files::{InputError, SharedVersionIndex, TaskFiles};
-use crate::reads::{InputCaveats, Place, ProjectScope, ReadResolver, ResolvedReads};
+use crate::files::{InputError, OutputVersion, SharedVersionIndex, TaskFiles};
+use crate::reads::{Place, ProjectScope, ReadResolver, ResolvedReads};
 use crate::reuse::TaskSignature;
 use crate::snapshot::InputSnapshot;
 use listing::ListingBuilder;
@@ -52,7 +50,6 @@ pub struct InputStager {
     pub hasher: InputHasher,
     resolver: ReadResolver,
     batch_dir: PathBuf,
-    journal: BatchJournal,
     snapshot: SharedSnapshot,
     /// Whether the snapshot refers directly to files in the project, which outputs may replace.
     references_project_files: bool,
@@ -83,7 +80,6 @@ enum Purpose<'a> {
 struct TaskListings {
     shared: Option<FileSet>,
     own: InputListing,
-    caveats: InputCaveats,
 }
 
 impl Purpose<'_> {
@@ -105,11 +101,10 @@ impl InputStager {
     ) -> Self {
         Self {
             root: batch.root.clone(),
-            resolver: ReadResolver::new(batch, versions.clone(), scope),
+            resolver: ReadResolver::new(batch, directory.path(), versions.clone(), scope),
             versions,
             hasher,
             batch_dir: directory.path().to_owned(),
-            journal: directory.journal().clone(),
             references_project_files: snapshot
                 .as_ref()
                 .is_ok_and(|snapshot| snapshot.uncopied_files().next().is_some()),
@@ -139,13 +134,8 @@ impl InputStager {
     }
 
     /// Adds the files that a task would read to its `signature`, without staging an attempt.
-    pub fn sign(
-        &self,
-        task: TaskId,
-        files: &TaskFiles,
-        signature: &mut TaskSignature,
-    ) -> Result<InputCaveats, InputError> {
-        Ok(self.list_and_sign(task, files, Purpose::Signature, Some(signature))?.caveats)
+    pub fn sign(&self, task: TaskId, files: &TaskFiles, signature: &mut TaskSignature) -> Result<(), InputError> {
+        self.list_and_sign(task, files, Purpose::Signature, Some(signature)).map(drop)
     }
 
     /// Returns the files to send for an attempt, and adds all that the task reads to its `signature`.
@@ -156,14 +146,7 @@ impl InputStager {
         attempt: &Attempt,
         signature: Option<&mut TaskSignature>,
     ) -> Result<Vec<FileSet>, InputError> {
-        let TaskListings { shared, mut own, caveats } =
-            self.list_and_sign(task, files, Purpose::Attempt(attempt), signature)?;
-        for (caveat, path) in caveats {
-            let note = OutputNote { task, path, kind: OutputNoteKind::Caveat(caveat) };
-            if self.versions.lock().add_note(&note) {
-                self.journal.append_and_flush([JournalEntry::Output(note)], None);
-            }
-        }
+        let TaskListings { shared, mut own } = self.list_and_sign(task, files, Purpose::Attempt(attempt), signature)?;
         own.digests = Vec::new();
         own.move_implied_directories_to_entries(shared.as_ref().map(|(_, listing)| &**listing));
         self.add_reserved_entries(task, files, attempt, &mut own)?;
@@ -180,22 +163,20 @@ impl InputStager {
     ) -> Result<TaskListings, InputError> {
         let shared = files.has_shared_inputs().then(|| self.list_shared(task.job, purpose.is_local())).transpose()?;
         let shared_listing = shared.as_ref().map(|(_, listing)| &**listing);
-        let (resolved, mut own, mut caveats) = self.list_own(task, files, shared_listing, purpose)?;
+        let (resolved, mut own) = self.list_own(task, files, shared_listing, purpose)?;
         if let Some(chunk) = files.chunk() {
             self.add_chunk(chunk, &resolved, purpose, &mut own)?;
         }
         if let (Purpose::Attempt(_), ProjectScope::BatchFile(watch)) = (purpose, self.scope()) {
             watch.on_task_started(task, Arc::clone(&resolved.named_files));
         }
-        let old_inputs = self.resolver.find_old_inputs(task, files, shared_listing, &resolved);
         if let Some(signature) = signature {
             if needs_listing(files) {
                 signature.add_listings(shared_listing, &own, files);
             }
-            signature.add_reads(&resolved, &old_inputs);
+            signature.add_reads(&resolved);
         }
-        caveats.extend(resolved.caveats.into_iter().chain(old_inputs.caveats));
-        Ok(TaskListings { shared, own, caveats })
+        Ok(TaskListings { shared, own })
     }
 
     fn list_shared(&self, job: JobId, is_local: bool) -> Result<FileSet, InputError> {
@@ -213,7 +194,7 @@ impl InputStager {
         files: &TaskFiles,
         shared: Option<&InputListing>,
         purpose: Purpose<'_>,
-    ) -> Result<(ResolvedReads, InputListing, InputCaveats), InputError> {
+    ) -> Result<(ResolvedReads, InputListing), InputError> {
         let earlier_attempts =
             if let Purpose::Attempt(attempt) = purpose { attempt.count.saturating_sub(1) } else { 0 };
         let mut earlier_passes = 0;
@@ -224,13 +205,24 @@ impl InputStager {
             let settle_delay = (retry_count > 0).then(|| SETTLE_DELAY * retry_count.min(MAX_SETTLE_FACTOR));
             let resolved = self.resolver.resolve(task, files, shared, settle_delay)?;
             earlier_passes += 1;
-            match ListingBuilder::new(&self.root, &self.hasher, files).build(&resolved, purpose) {
-                Ok((listing, caveats)) => return Ok((resolved, listing, caveats)),
+            let accepts_edit = |place: &Place, version: &OutputVersion| {
+                self.is_shared_with_other_tasks(place, &resolved)
+                    || self.resolver.may_be_edited_by_predecessor(task, version)
+            };
+            match ListingBuilder::new(&self.root, &self.hasher, files).build(&resolved, purpose, &accepts_edit) {
+                Ok(listing) => return Ok((resolved, listing)),
                 Err(error) if earlier_passes == MAX_READ_PASSES => return Err(error),
                 // A file may have moved while it was being read.
                 Err(_) => {}
             }
         }
+    }
+
+    /// Returns `true` for a file that a task reads in place, and that has changed while this process ran. Other tasks
+    /// in the project may have done that, as they would in a local run.
+    fn is_shared_with_other_tasks(&self, place: &Place, resolved: &ResolvedReads) -> bool {
+        let (Place::Named(path), ProjectScope::BatchFile(watch)) = (place, self.scope()) else { return false };
+        resolved.named_files.0.get(path).is_some_and(|file| file.changed_at_ms >= watch.resumed_ms)
     }
 
     /// Adds a task's chunk of a split file to its listing.

@@ -2,8 +2,11 @@
 
 use titan_config::templates::shell::appends::appended_paths;
 use titan_config::templates::shell::words::substitute_variables;
+use titan_proto::files::{PatternSet, TaskPath};
 
 use super::job::{Job, expand_command};
+use super::reads::updated_patterns;
+use super::{InputSpec, PathTemplate};
 use crate::paths::{DeclaredInput, DeclaredOutput};
 
 impl Job {
@@ -21,6 +24,26 @@ impl Job {
             inputs.extend(declared.flatten());
             inputs
         })
+    }
+
+    /// Returns the paths and globs that a task of a known row declares as both an input and an output.
+    pub fn previewed_updates(&self) -> PatternSet {
+        let mut updates = Vec::new();
+        for (values, number) in self.previewed_rows() {
+            let outputs = self.valid_outputs(&values, number);
+            if outputs.is_empty() {
+                continue;
+            }
+            let reads = self.task_reads(&values, number, &outputs, /* runs_in_scratch */ true).unwrap_or_default();
+            updates.extend(updated_patterns(&reads, &outputs).cloned());
+        }
+        updates.into_iter().collect()
+    }
+
+    /// Returns `true` if the job declares a path as both an input and an output, for rows that are not known yet.
+    pub fn updates_unknown_rows(&self) -> bool {
+        let is_output = |input: &PathTemplate| self.outputs.iter().any(|output| output.template == input.template);
+        self.values.is_deferred() && self.inputs.iter().filter_map(InputSpec::path).any(is_output)
     }
 
     /// Returns the values and the number of each row of [`JobValues::preview`](super::JobValues::preview).
@@ -47,9 +70,18 @@ impl Job {
         number: u64,
         outputs: &[DeclaredOutput],
     ) -> Vec<DeclaredInput> {
-        if outputs.is_empty() || !self.is_command() {
+        if outputs.is_empty() {
             return Vec::new();
         }
+        let to_input = |task_path: TaskPath| {
+            let output = outputs.iter().find(|output| output.pattern.covers(&task_path))?;
+            Some(output.to_appended_input(&task_path))
+        };
+        self.appended_paths(values, number).into_iter().filter_map(to_input).collect()
+    }
+
+    /// Returns the files that the script of a task appends to.
+    pub fn appended_paths(&self, values: &[Vec<u8>], number: u64) -> Vec<TaskPath> {
         let args = expand_command(&self.run, self.interpreter.as_ref(), values, number);
         let may_append =
             |text: &[u8]| text.windows(2).any(|pair| pair == b">>") || text.windows(3).any(|part| part == b"tee");
@@ -60,14 +92,11 @@ impl Job {
             let variable = self.env.iter().rfind(|variable| variable.name == name);
             variable.map(|variable| variable.value.expand_text(values, number))
         };
-        let to_input = |path: Vec<u8>| {
-            let input =
-                DeclaredInput::new(&self.derived.project_dir.relativize(&path, /* is_glob */ false), false).ok()?;
-            let task_path = input.task_path();
-            let output = outputs.iter().find(|output| output.pattern.covers(&task_path))?;
-            Some(output.to_appended_input(&task_path))
+        let to_task_path = |path: Vec<u8>| {
+            let path = self.derived.project_dir.relativize(&path, /* is_glob */ false);
+            Some(DeclaredInput::new(&path, /* is_glob */ false).ok()?.task_path())
         };
         let args: Vec<Vec<u8>> = args.iter().map(|arg| substitute_variables(&arg.text, &variable)).collect();
-        appended_paths(&args).into_iter().filter_map(to_input).collect()
+        appended_paths(&args).into_iter().filter_map(to_task_path).collect()
     }
 }

@@ -1,4 +1,4 @@
-//! The local files that a job must not get, because they are from earlier runs.
+//! What the jobs that `--only` skips have produced when they last ran.
 
 use std::collections::BTreeSet;
 
@@ -6,11 +6,11 @@ use serde::{Deserialize, Serialize};
 use titan_config::as_text;
 use titan_proto::files::LocalPath;
 
-/// The outputs that a job's predecessors have had in earlier runs, as far as they are optional.
+/// What a job that `--only` selects takes over from the last runs of the other jobs.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EarlierOutputs {
-    /// Globs for the local paths that the job gets only if a predecessor writes them: the old outputs that no task may
-    /// declare in this run, and the optional outputs of the jobs that `--only` skips.
+    /// Globs for the local paths that the job gets only if a predecessor writes them: the optional outputs of the
+    /// skipped predecessors. Batch format 6 also lists the outputs of rows that no longer exist.
     #[serde(with = "as_text")]
     pub omitted_patterns: BTreeSet<Vec<u8>>,
     /// The local paths that the skipped jobs wrote when they last ran.
@@ -19,10 +19,6 @@ pub struct EarlierOutputs {
 }
 
 impl EarlierOutputs {
-    pub fn is_empty(&self) -> bool {
-        self.omitted_patterns.is_empty() && self.written_paths.is_empty()
-    }
-
     /// Returns `true` if `path`, or a file inside it, was written.
     pub fn has_written(&self, path: &LocalPath) -> bool {
         let dir = [path, &b"/"[..]].concat();

@@ -14,6 +14,7 @@ use titan_config::templates::{ShellTemplate, Template};
 use titan_config::units::{UnitError, human_duration};
 use titan_manager::JobDependency;
 use titan_proto::command::CommandArg;
+use titan_proto::files::LocalPath;
 use titan_proto::id::JobId;
 
 use super::array::TaskArray;
@@ -124,6 +125,9 @@ pub struct DerivedFacts {
 pub enum ReusePolicy {
     #[default]
     Allowed,
+    /// The job itself has `reuse = true`, so the files that its command names are all that it reads. Since batch
+    /// format 7.
+    Requested,
     /// The job has `reuse = false`.
     Never,
     /// `--force` names the job.
@@ -409,6 +413,18 @@ impl Job {
     /// Returns `true` if files are downloaded from the job's tasks.
     pub fn has_output_files(&self) -> bool {
         !self.outputs.is_empty() || self.sync.is_some()
+    }
+
+    /// Returns `true` if every file that a task creates or changes is downloaded.
+    pub fn has_undeclared_outputs(&self) -> bool {
+        self.sync.is_some() && self.outputs.is_empty()
+    }
+
+    /// Returns `true` if `path` is, or is inside, a checkpoint that has the same path for all tasks.
+    pub fn has_common_checkpoint_at(&self, path: &[u8]) -> bool {
+        let common = self.checkpoint.as_ref().filter(|checkpoint| !checkpoint.path.has_placeholders());
+        let checkpoint_path = common.and_then(|checkpoint| checkpoint.expand_path(&[], 1).ok());
+        checkpoint_path.is_some_and(|checkpoint_path| LocalPath::new(checkpoint_path).encloses(path))
     }
 
     /// Returns `true` if the hosts must install a Python or conda environment for the job.

@@ -6,7 +6,7 @@
 //! - [`job`]: a job's command and files. [`input`]: its inputs and its stdin.
 //! - [`reads`]: the list of everything that a task reads.
 //! - `declared_files`: the files of all rows, and the outputs that a script appends to.
-//! - `earlier_outputs`: the old files that a job must not get.
+//! - `old_outputs`: the files of earlier runs that tasks do not get. `earlier_outputs`: those of jobs that `--only` skips.
 //! - [`path_template`]: the path of an input or an output. [`row_paths`]: confines those that other jobs provide.
 //! - [`translate`]: makes a command name the task's copies of files with absolute paths.
 //! - [`builder`]: job defaults and validation.
@@ -38,6 +38,7 @@ pub mod job;
 pub mod join;
 pub mod limits;
 pub mod lists;
+mod old_outputs;
 pub mod output;
 pub mod packing;
 pub mod path_template;
@@ -69,6 +70,7 @@ pub use input::{InputSpec, StdinSpec};
 pub use job::{Checkpoint, DerivedFacts, Job, JobValues, ProjectSync, ReusePolicy, RunSpec, Workdir};
 pub use limits::{LimitTemplates, Limits};
 pub use lists::{ListSource, ListSourceKind, ValueLists};
+pub use old_outputs::{OldOutput, OldOutputs};
 pub use output::{OutputSettings, ProgressMode};
 pub use path_template::PathTemplate;
 pub use reads::{JobRead, Read};
@@ -116,6 +118,11 @@ impl Batch {
     pub fn edited_outputs(&self) -> &[EditedOutput] {
         if let BatchKind::File(file) = &self.kind { &file.edited_outputs } else { &[] }
     }
+
+    pub fn old_outputs(&self) -> &OldOutputs {
+        static NONE: OldOutputs = OldOutputs(Vec::new());
+        if let BatchKind::File(file) = &self.kind { &file.old_outputs } else { &NONE }
+    }
 }
 
 /// The form in which a batch was submitted, which determines how its tasks are labeled in messages.
@@ -160,6 +167,8 @@ pub struct BatchFileInfo {
     pub env_hash: Option<BlobId>,
     /// The outputs of earlier runs that the user had edited when the batch started. Since batch format 7.
     pub edited_outputs: Vec<EditedOutput>,
+    /// As of when the batch was last started or resumed. Since batch format 7.
+    pub old_outputs: OldOutputs,
 }
 
 /// A file that is backed up before a task's output replaces it.
@@ -216,6 +225,9 @@ pub struct BatchSettings {
     /// Whether to solve conda environments again, instead of using the solutions of earlier batches. Since batch
     /// format 6.
     pub updates_conda: bool,
+    /// Whether tasks get the outputs of earlier runs and conflicting ones, and their deletions leave the local files in
+    /// place. This is how the batches of formats up to 6 were started.
+    pub keeps_old_files: bool,
 }
 
 impl Default for BatchSettings {
@@ -237,6 +249,7 @@ impl Default for BatchSettings {
             speculates: None,
             reuse_results: false,
             updates_conda: false,
+            keeps_old_files: false,
         }
     }
 }

@@ -35,6 +35,12 @@ struct Component {
     has_filled_cell: bool,
 }
 
+impl Component {
+    fn has_only_empty_cells(&self) -> bool {
+        self.has_empty_cell && !self.has_filled_cell
+    }
+}
+
 impl PathTemplate {
     /// Returns the inputs of a task. There is one, except with `-X` or if an optional path is skipped.
     pub fn inputs(
@@ -48,6 +54,13 @@ impl PathTemplate {
             let input = DeclaredInput::new(&project.relativize(text, is_glob), is_glob)?;
             Ok(DeclaredInput { kind: self.input_kind(), ..input })
         };
+        if is_glob && !self.is_optional {
+            for values in self.values_per_path(values) {
+                if self.components(values, number).iter().any(Component::has_only_empty_cells) {
+                    return Err(PathError::WidenedGlob(printable_path(&self.expand_path(values, number))));
+                }
+            }
+        }
         self.expand_checked(values, number)?.iter().map(parse).collect()
     }
 
@@ -90,10 +103,24 @@ impl PathTemplate {
         if !is_absolute && !self.placeholders().any(|placeholder| placeholder.is_empty_cell(values)) {
             return Ok(false);
         }
-        let pieces = self.pieces(values, number);
+        let components = self.components(values, number);
+        if self.is_optional && components.iter().any(Component::has_only_empty_cells) {
+            return Ok(true);
+        }
+        let last = components.iter().rfind(|name| name.has_text || name.has_empty_cell);
+        if last.is_some_and(|name| !name.has_text) || (is_absolute && components[0].has_empty_cell) {
+            return Err(if path.is_empty() { PathError::Empty } else { PathError::EmptyCell(printable_path(path)) });
+        }
+        if is_absolute && self.pieces(values, number)[0].text.is_empty() && !contains_slash_dot_slash(path) {
+            return Err(PathError::AccidentallyAbsolute(printable_path(path)));
+        }
+        Ok(false)
+    }
+
+    fn components(&self, values: &[Vec<u8>], number: u64) -> Vec<Component> {
         let mut components = Vec::new();
         let mut current = Component::default();
-        for piece in &pieces {
+        for piece in &self.pieces(values, number) {
             if piece.placeholder.is_some_and(|placeholder| placeholder.is_empty_cell(values)) {
                 current.has_empty_cell = true;
                 continue;
@@ -108,17 +135,7 @@ impl PathTemplate {
             }
         }
         components.push(current);
-        if self.is_optional && components.iter().any(|name| name.has_empty_cell && !name.has_filled_cell) {
-            return Ok(true);
-        }
-        let last = components.iter().rfind(|name| name.has_text || name.has_empty_cell);
-        if last.is_some_and(|name| !name.has_text) || (is_absolute && components[0].has_empty_cell) {
-            return Err(if path.is_empty() { PathError::Empty } else { PathError::EmptyCell(printable_path(path)) });
-        }
-        if is_absolute && pieces[0].text.is_empty() && !contains_slash_dot_slash(path) {
-            return Err(PathError::AccidentallyAbsolute(printable_path(path)));
-        }
-        Ok(false)
+        components
     }
 }
 

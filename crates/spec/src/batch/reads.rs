@@ -35,8 +35,6 @@ pub enum Read {
     Stdin(LocalPath),
     /// A word of the command that refers to files of the local machine, which the task reads in place.
     Named(LocalPattern),
-    /// A word of the command that refers to files in the task's copy of the project.
-    NamedInCopy(LocalPattern),
     /// The task runs in the project directory, where it can also read files that it does not name.
     WorkingDirectory,
 }
@@ -78,6 +76,10 @@ pub enum ChunkPosition {
 }
 
 impl Read {
+    pub fn declared_input(&self) -> Option<&DeclaredInput> {
+        if let Self::Shared(input) | Self::Input(input) = self { Some(input) } else { None }
+    }
+
     /// Returns the local paths that the read selects, unless it selects files in another way.
     pub fn pattern(&self) -> Option<LocalPattern> {
         match self {
@@ -85,9 +87,18 @@ impl Read {
             Self::Shared(input) | Self::Input(input) => Some(input.pattern.clone()),
             Self::Chunk(chunk) => Some(LocalPattern::Literal(chunk.local_path())),
             Self::Stdin(path) => Some(LocalPattern::Literal(path.clone())),
-            Self::Named(pattern) | Self::NamedInCopy(pattern) => Some(pattern.clone()),
+            Self::Named(pattern) => Some(pattern.clone()),
         }
     }
+}
+
+/// Returns the inputs that a task *updates*: those that are the same as one of its outputs, or name a file in one.
+pub fn updated_patterns<'a>(reads: &'a [Read], outputs: &[DeclaredOutput]) -> impl Iterator<Item = &'a LocalPattern> {
+    let is_output = |input: &&LocalPattern| {
+        let mut patterns = outputs.iter().map(DeclaredOutput::local_pattern);
+        patterns.any(|output| output == **input || input.as_literal().is_some_and(|path| output.covers_output(path)))
+    };
+    reads.iter().filter_map(Read::declared_input).map(|input| &input.pattern).filter(is_output)
 }
 
 impl TaskChunk {

@@ -44,6 +44,25 @@ impl Batch {
         upstream_jobs.filter(|job| self.jobs[job.0 as usize].has_output_files()).collect()
     }
 
+    /// Returns `true` if the tasks of a job work directly in the local project.
+    pub fn runs_in_project(&self, job: &Job) -> bool {
+        self.cluster.is_local() && job.is_command() && !job.has_files()
+    }
+
+    /// Returns the jobs whose deletions cannot wait for the end of the batch, because a successor runs in the project.
+    pub fn jobs_with_immediate_deletions(&self) -> BTreeSet<JobId> {
+        let mut jobs = BTreeSet::new();
+        if self.settings.keeps_old_files {
+            return jobs;
+        }
+        for (index, job) in self.jobs.iter().enumerate().rev() {
+            if self.runs_in_project(job) || jobs.contains(&JobId(index as u32)) {
+                jobs.extend(job.dependencies.iter().map(|dependency| dependency.job));
+            }
+        }
+        jobs
+    }
+
     /// Returns `true` if any job has both shared inputs and dependencies. The outputs of those dependencies may then
     /// replace files among the shared inputs.
     pub fn has_downstream_shared_inputs(&self) -> bool {

@@ -13,16 +13,17 @@ use titan_config::toml_file::anchor::Anchor;
 use titan_config::toml_file::{
     ErrorCollector, SectionReader, SectionSchema, canonical_scalar_text, check_no_nul, scalar_text,
 };
+use titan_proto::files::LocalPath;
 use titan_proto::id::JobId;
 use toml::Spanned;
 use toml::de::DeValue;
 
-use super::LegacyBatchFile;
+use super::BatchFileContext;
 use super::names::JobNameIndex;
 use crate::batch::deferred::{Axis, AxisSource};
 use crate::batch::file_query::{FileQuery, FileQueryError, FileQueryKind, PathSyntax};
 use crate::batch::{AxisValues, InterpolatedRange};
-use crate::glob::LocalFiles;
+use crate::glob::{LocalFiles, VisibleFiles};
 
 /// The keys that determine the kind of an axis, each with the other keys that it allows.
 const AXIS_KINDS: [(&str, &[&str]); 7] = [
@@ -80,7 +81,7 @@ const AXIS_SCHEMA: SectionSchema = SectionSchema {
 };
 
 /// Marks a saved batch file whose numbers are passed to tasks verbatim. If present, the marker is the only value in the
-/// last entry of [`LegacyBatchFile::external_axes`].
+/// last entry of [`super::LegacyBatchFile::external_axes`].
 ///
 /// Without the marker, numbers are normalized as in Titan 0.1.0, which turned `3.10` into `3.1`. A resumed batch must
 /// keep normalizing them, because its earlier tasks have already used the normalized form in file names that downstream
@@ -96,6 +97,7 @@ const VERBATIM_NUMBERS_MARKER: &[u8] = b"\0numbers as written";
 pub(super) struct AxisLoader<'a> {
     anchor: Anchor<'a>,
     job_names: &'a JobNameIndex,
+    hidden_paths: &'a BTreeSet<LocalPath>,
     /// The saved values of the remaining `lines` and `glob` axes of a legacy batch. `None` for a new batch.
     legacy_axes: Option<VecDeque<Vec<Vec<u8>>>>,
     /// Whether numbers are passed to tasks exactly as they were written, instead of being normalized.
@@ -105,13 +107,15 @@ pub(super) struct AxisLoader<'a> {
 }
 
 impl<'a> AxisLoader<'a> {
-    pub(super) fn new(anchor: Anchor<'a>, job_names: &'a JobNameIndex, legacy_file: Option<&LegacyBatchFile>) -> Self {
+    pub(super) fn new(anchor: Anchor<'a>, job_names: &'a JobNameIndex, context: &'a BatchFileContext) -> Self {
+        let legacy_file = context.legacy_file.as_ref();
         let keeps_numbers_verbatim = legacy_file.is_none_or(|file| {
             file.external_axes.back().is_some_and(|last_axis| *last_axis == [VERBATIM_NUMBERS_MARKER])
         });
         Self {
             anchor,
             job_names,
+            hidden_paths: &context.hidden_paths,
             legacy_axes: legacy_file.map(|file| file.external_axes.clone()),
             keeps_numbers_verbatim,
             warnings: BTreeSet::new(),
@@ -198,7 +202,7 @@ impl<'a> AxisLoader<'a> {
         if section.has_key("from") {
             axis = Axis::new(name, AxisSource::Outputs { job: self.read_job(section, "from")?, query: query.clone() });
         } else {
-            match query.run(&LocalFiles(self.anchor.base_dir), PathSyntax::Exact) {
+            match query.run(&VisibleFiles(LocalFiles(self.anchor.base_dir), self.hidden_paths), PathSyntax::Exact) {
                 Ok((values, warnings)) => {
                     axis.set_values(values);
                     self.warnings.extend(warnings);

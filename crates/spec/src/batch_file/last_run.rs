@@ -47,9 +47,7 @@ impl LastRun {
             // An absent file is listed, so that it causes an error.
             let is_listed = path.exists() || self.absent_paths.contains(&file.path);
             if file.content.exists() && is_listed && !has_contents {
-                let mut template = Template::default();
-                template.push_placeholder(Placeholder::Constant(declaration_of(&file.path, file.prefix_len as usize)));
-                paths.push(template.into());
+                paths.push(to_template(file));
             }
         }
         let is_omitted = output.is_optional && self.outputs_by_row.contains_key(row);
@@ -67,6 +65,13 @@ impl LastRun {
         let omitted_patterns = omitted.map(|file| LocalPattern::from_glob(&file.path)).collect();
         CurrentOutputs { files: LocalFiles(base_dir), paths: paths.collect(), omitted_patterns }
     }
+}
+
+/// Returns the declaration that gives a task a file at the path at which its writer had it.
+pub(super) fn to_template(file: &CommittedFile) -> PathTemplate {
+    let mut template = Template::default();
+    template.push_placeholder(Placeholder::Constant(declaration_of(&file.path, file.prefix_len as usize)));
+    template.into()
 }
 
 /// The local files, without those that a job did not produce when it last ran.

@@ -19,7 +19,6 @@
 //! - [`dependency_graph`]: transitive dependency queries.
 //! - [`requests`]: detects resource requests that no host can satisfy.
 //! - [`outside_paths`]: gives each job the paths outside the project that other jobs declare.
-//! - [`empty_cells`]: warns about globs that an empty cell makes wider.
 //! - [`temporary`]: finds the jobs that read temporary outputs.
 //! - [`symlinks`]: finds outputs that are read through symlinks. [`path_shape`]: compares paths with placeholders.
 //! - [`select`]: selects some jobs or tasks. [`last_run`]: the outputs that they get from the other jobs.
@@ -28,7 +27,6 @@ mod array;
 mod axis;
 mod dependencies;
 mod dependency_graph;
-mod empty_cells;
 mod job;
 mod joins;
 mod keys;
@@ -50,7 +48,7 @@ mod validate;
 mod variables;
 
 use std::cell::OnceCell;
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 
@@ -61,7 +59,7 @@ use titan_config::toml_file::anchor::Anchor;
 use titan_config::toml_file::{
     ConfigError, ErrorCollector, SectionReader, SectionSchema, parse_document_with_limit, read_text_with_limit,
 };
-use titan_proto::files::BlobId;
+use titan_proto::files::{BlobId, LocalPath};
 use toml::Spanned;
 use toml::de::DeValue;
 
@@ -223,6 +221,8 @@ pub struct BatchFileContext {
     pub variables: Vec<(String, String)>,
     /// Whether hosts will manage the batch.
     pub is_detached: bool,
+    /// The outputs of earlier runs that the globs of axes do not match.
+    pub hidden_paths: BTreeSet<LocalPath>,
 }
 
 impl BatchFileContext {
@@ -292,7 +292,7 @@ pub fn parse(path: &Path, file_name: &str, text: &str, context: &BatchFileContex
         .and_then(|defaults| settings::InheritableSettings::read_defaults(defaults, &mut errors))
         .unwrap_or_default();
     let anchor = Anchor { base_dir: &base_dir, home };
-    let mut axis_loader = AxisLoader::new(anchor, &job_names, context.legacy_file.as_ref());
+    let mut axis_loader = AxisLoader::new(anchor, &job_names, context);
     let arrays = array::read_all(&jobs, services.len(), &mut axis_loader, &variables.names(), &mut errors);
     let project_dir = ProjectDir::find(&base_dir, home);
     let scope = FileScope {
@@ -314,7 +314,6 @@ pub fn parse(path: &Path, file_name: &str, text: &str, context: &BatchFileContex
     let is_checkable = errors.count() == 0 && context.legacy_file.is_none();
     let mut warnings: Vec<String> = axis_loader.warnings.iter().map(|warning| format!("warning: {warning}")).collect();
     if is_checkable {
-        warnings.extend(entries.iter().flat_map(empty_cells::find_widened_globs));
         warnings.extend(symlinks::check(&entries, &base_dir, context.is_detached, &mut errors));
     }
     BatchFile {

@@ -325,7 +325,7 @@ impl OutputIndex {
             None if self.comparisons_remaining.get() == 0 => Ok(()),
             None => Err((
                 format!("'{printable_path}' does not exist on the local machine, and no job produces it"),
-                String::new(),
+                "if a job writes it, add it to the outputs of that job".to_owned(),
             )),
         }
     }
@@ -368,7 +368,7 @@ fn exists_locally(input: &DeclaredInput, base_dir: &Path) -> bool {
 /// Describes why the path of an input or an output is invalid for one row.
 fn describe(error: &PathError, path: &Template, task_number: u64) -> MessageAndHint {
     let hint = match error {
-        PathError::Empty | PathError::EmptyCell(_) if path.has_placeholders() => {
+        PathError::Empty | PathError::EmptyCell(_) | PathError::WidenedGlob(_) if path.has_placeholders() => {
             format!("in row {task_number}; to skip the file in such rows, write {OPTIONAL_PATH_SYNTAX}")
         }
         PathError::EntireDirectory(_) => "to upload and download a project, set sync = true".to_owned(),

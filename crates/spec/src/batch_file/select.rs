@@ -7,15 +7,14 @@ use std::collections::BTreeSet;
 use titan_config::Diagnostic;
 use titan_config::templates::shell::quote_for_message;
 use titan_config::text::printable;
-use titan_proto::files::escape_glob;
+use titan_proto::files::LocalPath;
 
 use super::last_run::LastRun;
-use super::path_shape::PathShape;
 use super::validate::reorder;
 use super::{BatchFile, JobEntry};
 use crate::batch::deferred::RowsError;
 use crate::batch::join::JoinError;
-use crate::batch::{InputSpec, Job, JobValues, ReusePolicy};
+use crate::batch::{Job, ReusePolicy};
 use crate::paths::PathError;
 pub use only::only;
 
@@ -60,53 +59,14 @@ impl Diagnostic for SelectError {
     }
 }
 
-/// Keeps a job's files of earlier runs from the jobs that wait for it, if an optional axis or an empty cell may leave
-/// this run without a task that declares them.
-///
-/// `created_paths` returns the local paths of those files. This must precede any selection.
-pub fn hide_outputs_of_absent_rows(file: &mut BatchFile, created_paths: &dyn Fn(&Job) -> BTreeSet<Vec<u8>>) {
-    // For each job, the patterns that apply to its dependents. A job depends only on earlier ones.
-    let mut patterns_by_job: Vec<BTreeSet<Vec<u8>>> = Vec::new();
-    for JobEntry { job, .. } in &mut file.entries {
-        let inherited = job.dependencies.iter().flat_map(|dependency| &patterns_by_job[dependency.job.0 as usize]);
-        let mut patterns: BTreeSet<Vec<u8>> = inherited.cloned().collect();
-        if job.has_files() {
-            job.derived.earlier_outputs.omitted_patterns.clone_from(&patterns);
-        }
-        let (has_optional_rows, skipped_shapes) = (job.values.has_optional_rows(), skipped_output_shapes(job));
-        if !job.accumulates && (has_optional_rows || !skipped_shapes.is_empty()) {
-            for path in created_paths(job) {
-                let shape = PathShape::new(&path);
-                if has_optional_rows || skipped_shapes.iter().any(|output| output.likely_overlaps(&shape)) {
-                    patterns.insert(escape_glob(&path));
-                }
-            }
-        }
-        patterns_by_job.push(patterns);
-    }
-}
+/// What the record of the batch file knows about a job.
+pub trait JobHistory {
+    /// Returns the last run of a job, if it is known and complete.
+    fn last_run(&self, job: &Job) -> Option<LastRun>;
 
-/// Returns the shapes of the optional outputs that an empty cell may skip. Those that are also inputs do not count.
-fn skipped_output_shapes(job: &Job) -> Vec<PathShape> {
-    let mut shapes = Vec::new();
-    for output in job.outputs.iter().filter(|output| output.is_optional && output.has_placeholders()) {
-        let is_input = job.inputs.iter().filter_map(InputSpec::path).any(|input| input.template == output.template);
-        let may_be_skipped = match &job.values {
-            JobValues::Array(array) => (0..array.count() as u32).any(|index| {
-                let paths = output.expand_checked(&array.values(index), u64::from(index) + 1);
-                paths.is_ok_and(|paths| paths.is_empty())
-            }),
-            _ => true,
-        };
-        if may_be_skipped && !is_input {
-            shapes.push(PathShape::of_template(output, job));
-        }
-    }
-    shapes
+    /// Returns the local paths of the existing files that the job has written last, in any run.
+    fn written_paths(&self, job: &Job) -> Vec<LocalPath>;
 }
-
-/// Returns the last run of a job, if it is known and complete.
-pub type LastRuns<'a> = &'a dyn Fn(&Job) -> Option<LastRun>;
 
 /// Reduces `file` to the named jobs, and the jobs and services that they depend on.
 pub fn until(mut file: BatchFile, names: &[String]) -> Result<BatchFile, SelectError> {

@@ -34,8 +34,13 @@ pub(super) struct InheritableSettings {
 
 impl InheritableSettings {
     pub(super) fn read_defaults<'t>(value: &'t Spanned<DeValue<'t>>, errors: &mut ErrorCollector) -> Option<Self> {
-        SectionReader::open_value(&DEFAULTS_SCHEMA, value, errors)
-            .map(|mut section| Self::default().with_overrides(&mut section))
+        let mut section = SectionReader::open_value(&DEFAULTS_SCHEMA, value, errors)?;
+        let mut defaults = Self::default().with_overrides(&mut section);
+        // Whether a command names all that it reads is a fact about one job.
+        if defaults.builder.job.reuse == ReusePolicy::Requested {
+            defaults.builder.job.reuse = ReusePolicy::Allowed;
+        }
+        Some(defaults)
     }
 
     /// Overrides these settings with the keys in `section`. Environment variables are merged.
@@ -47,7 +52,7 @@ impl InheritableSettings {
 
         let job = &mut self.builder.job;
         set_if_some(&mut job.accumulates, section.boolean("accumulate"));
-        let policy = |is_allowed| if is_allowed { ReusePolicy::Allowed } else { ReusePolicy::Never };
+        let policy = |is_allowed| if is_allowed { ReusePolicy::Requested } else { ReusePolicy::Never };
         set_if_some(&mut job.reuse, section.boolean("reuse").map(policy));
         let limits = &mut self.limits;
         set_if_some(

@@ -73,6 +73,7 @@ impl TimelineAnnotations {
             | TimelineEvent::RowsWarning { .. }
             | TimelineEvent::CheckpointRestored { .. }
             | TimelineEvent::StrayProcesses { .. }
+            | TimelineEvent::ResultsLost { .. }
             | TimelineEvent::Warning { .. } => {}
         }
     }

@@ -84,6 +84,7 @@ fn inputs(project: &Project, job: &Job) -> Vec<String> {
         match dependency.transfer {
             Transfer::Nothing => {}
             Transfer::AllOutputs => entries.extend(job_reference(dependency.job, &dependency.join)),
+            Transfer::Directory => paths.push(format!("out/{}", dependency.job)),
             Transfer::NamedOutput => {
                 let path = main_output(project.job(dependency.job));
                 entries.extend((job.sync == SyncMode::Off).then(|| optional(&format!("{path}.mates"))));
@@ -105,9 +106,11 @@ fn outputs(job: &Job) -> Vec<String> {
     let mut paths = vec![main_output(job)];
     if job.name == CUT {
         let label = label(job);
-        // Whether the job has a script is random, so both ways to declare the parts occur.
-        let is_directory = job.rows == Rows::Single && job.script.is_none();
-        paths.push(if is_directory { "out/parts".to_owned() } else { format!("out/parts/{label}.*") });
+        paths.push(if job.declares_parts_directory() {
+            "out/parts".to_owned()
+        } else {
+            format!("out/parts/{label}.*")
+        });
         paths.extend([format!("out/{label}.txt"), format!("out/{label}.csv")]);
     }
     let suffix = if job.script.is_some() { "m*" } else { "mates" };
@@ -135,7 +138,7 @@ fn read_commands(project: &Project, job: &Job, project_dir: &Path) -> Vec<String
     }));
     commands.extend(job.dependencies.iter().filter_map(|dependency| match dependency.transfer {
         Transfer::Nothing => None,
-        Transfer::AllOutputs => (job.sync != SyncMode::WholeProject).then(|| format!("cat out/{}/*", dependency.job)),
+        Transfer::AllOutputs | Transfer::Directory => Some(format!("cat out/{}/*", dependency.job)),
         Transfer::NamedOutput => {
             Some(format!("cat {0}; test ! -e {0}.mates || cat {0}.mates", main_output(project.job(dependency.job))))
         }

@@ -13,6 +13,7 @@
 //! - [`rules`]: checks the outputs, and which tasks ran.
 //! - [`dry_run`]: checks the predictions of `--dry-run`.
 //! - [`recovery`]: checks `resume --recover` on the same pipelines.
+//! - [`retry`]: checks `resume --retry-failed` on them, after outputs were deleted or edited.
 
 mod batch_file;
 mod dry_run;
@@ -22,6 +23,7 @@ mod pipeline;
 mod project;
 mod recovery;
 mod rerun;
+mod retry;
 mod rules;
 mod run;
 
@@ -122,4 +124,14 @@ fn local_recovery_runs_all_rows_and_keeps_no_stale_result() {
 #[test]
 fn recovery_on_hosts_runs_all_rows_and_keeps_no_stale_result() {
     check_seeds(Placement::Hosts, recovery::check_seed);
+}
+
+#[test]
+fn local_retry_gives_the_outputs_of_a_clean_run_or_fails() {
+    check_seeds(Placement::Local, retry::check_seed);
+}
+
+#[test]
+fn retry_on_hosts_gives_the_outputs_of_a_clean_run_or_fails() {
+    check_seeds(Placement::Hosts, retry::check_seed);
 }

@@ -26,7 +26,6 @@ pub(super) struct Fingerprint {
 
 pub(super) struct Task {
     pub(super) job: JobName,
-    pub(super) sync: SyncMode,
     pub(super) is_temporary: bool,
     row: Row,
     pub(super) outcome: Outcome,
@@ -124,7 +123,6 @@ impl Model<'_> {
     fn task(&self, job: &Job, row: Row) -> Task {
         let mut task = Task {
             job: job.name,
-            sync: job.sync,
             is_temporary: job.is_temporary,
             outcome: if self.fails(job, &row) { Outcome::Failed } else { Outcome::Completed },
             row,
@@ -171,7 +169,7 @@ impl Model<'_> {
     /// Returns the predecessor's output that the task's command names.
     fn named_path(&self, dependency: &Dependency, row: &Row) -> Option<String> {
         match dependency.transfer {
-            Transfer::Nothing | Transfer::AllOutputs => None,
+            Transfer::Nothing | Transfer::AllOutputs | Transfer::Directory => None,
             Transfer::NamedOutput => Some(main_output(self.project.job(dependency.job), row)),
             Transfer::Part => Some(row["part"].clone()),
         }
@@ -195,6 +193,8 @@ impl Model<'_> {
             let named_path = self.named_path(dependency, &task.row);
             let is_sent = |path: &String| {
                 dependency.transfer == Transfer::AllOutputs
+                    || (dependency.transfer == Transfer::Directory
+                        && path.starts_with(&format!("out/{}/", dependency.job)))
                     || named_path.as_deref() == Some(path.trim_end_matches(".mates"))
             };
             for (_, partner) in self.partners(dependency, &task.row) {
@@ -221,7 +221,7 @@ impl Model<'_> {
                 texts.push(files[&path].clone());
                 texts.extend(files.get(&format!("{path}.mates")).cloned());
             }
-            if dependency.transfer == Transfer::AllOutputs && job.sync != SyncMode::WholeProject {
+            if matches!(dependency.transfer, Transfer::AllOutputs | Transfer::Directory) {
                 let dir = format!("out/{}/", dependency.job);
                 texts.extend(files.iter().filter(|(path, _)| path.starts_with(&dir)).map(|(_, text)| text.clone()));
             }

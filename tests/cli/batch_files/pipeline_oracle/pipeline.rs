@@ -78,6 +78,8 @@ pub(super) enum Transfer {
     Nothing,
     /// `{ job = … }`.
     AllOutputs,
+    /// The directory of the predecessor's outputs, in which earlier runs have left those of removed rows.
+    Directory,
     /// The path of the main output of the one task with matching key columns.
     NamedOutput,
     /// `{part}`.
@@ -93,7 +95,6 @@ pub(super) struct Dependency {
 #[derive(Clone, Copy, PartialEq)]
 pub(super) enum SyncMode {
     Off,
-    /// Tasks also get the outputs of earlier runs, so their commands read no globs.
     WholeProject,
     ExcludingOutputs,
 }
@@ -131,6 +132,11 @@ pub(super) struct Job {
 }
 
 impl Job {
+    /// Whether the job has a script is random, so both ways to declare the parts of `cut` occur.
+    pub(super) fn declares_parts_directory(&self) -> bool {
+        self.rows == Rows::Single && self.script.is_none()
+    }
+
     pub(super) fn script_path(&self) -> String {
         format!("scripts/{}.sh", self.name)
     }
@@ -238,6 +244,9 @@ fn generate_dependency(rng: &mut SeededRng, rows: &Rows, predecessor: &Job) -> D
     let mut transfers = vec![Transfer::Nothing];
     if join != Join::Each {
         transfers.extend([Transfer::AllOutputs; 3]);
+    }
+    if join == Join::Whole {
+        transfers.extend([Transfer::Directory; 3]);
     }
     if predecessor.rows.key_columns().iter().all(|column| shared_columns.contains(column)) {
         transfers.extend([Transfer::NamedOutput; 3]);

@@ -76,7 +76,7 @@ fn check_recovery(rng: &mut SeededRng, workspace: &Workspace, project: &Project)
 }
 
 /// Returns the files without their stamps. Fails if a task has two different ones.
-fn remove_stamps(files: &Files) -> Result<Files, String> {
+pub(super) fn remove_stamps(files: &Files) -> Result<Files, String> {
     let mut stamps = BTreeMap::new();
     let mut plain_files = Files::new();
     for (path, text) in files {

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::model::{self, Fingerprint, Outcome, Task, Tasks};
-use super::pipeline::{JobName, SyncMode};
+use super::pipeline::{CUT, JobName};
 use super::project::{Files, Project};
 use super::rerun::{Manager, Rerun};
 use super::run::BatchRun;
@@ -18,8 +18,6 @@ struct Completion {
     order_only_predecessors: BTreeSet<String>,
     /// How often each task had run by the end of that batch.
     execution_counts: BTreeMap<String, usize>,
-    /// The old outputs that `sync` sent although no task of the batch wrote them.
-    leftovers: Files,
 }
 
 /// What the earlier runs in a directory have done, by task label.
@@ -50,8 +48,6 @@ impl History {
         counts: &mut CheckCounts,
     ) -> Result<(), String> {
         let mut tasks = model::evaluate(project);
-        let (mut leftovers, all_outputs) = (run.outputs_before.clone(), model::all_outputs(&tasks));
-        leftovers.retain(|path, _| !all_outputs.contains_key(path));
         tasks.retain(|_, task| rerun.includes(project, task.job));
         let tasks = &tasks;
         let exit_code = i32::from(tasks.values().any(|task| task.outcome != Outcome::Completed));
@@ -71,13 +67,13 @@ impl History {
                 _ if rerun.manager == Manager::Detached && follows_run => {
                     (Expectation::Run, "a predecessor ran in a detached batch")
                 }
-                _ => self.expectation(label, task, &self.completion(task, &leftovers), &run.outputs_before),
+                _ => self.expectation(label, task, &self.completion(task), &run.outputs_before),
             }
         };
         let expectations: Vec<_> = tasks.iter().map(expect).collect();
         let active_jobs = find_active_jobs(project, rerun, tasks, &expectations);
         for ((label, task), (expectation, reason)) in tasks.iter().zip(expectations) {
-            let completion = self.completion(task, &leftovers);
+            let completion = self.completion(task);
             let (expectation, reason) = match expectation {
                 Expectation::IfNeeded if !active_jobs.contains(task.job) => {
                     (Expectation::Skip, "no task needs its temporary outputs")
@@ -97,8 +93,15 @@ impl History {
                 self.failed_tasks.insert(label.clone());
             }
         }
-        // Titan neither deletes nor changes the old outputs of tasks that were removed or did not complete.
+        // The old outputs of tasks that were removed or did not complete stay, unless a task writes their directory.
         let mut expected = run.outputs_before.clone();
+        let rewrites_parts = tasks.values().any(|task| task.job == CUT && task.outcome == Outcome::Completed)
+            && project.job(CUT).declares_parts_directory();
+        // A temporary directory is not written if its job is reused, or if the batch is detached.
+        if rewrites_parts {
+            let may_stay = |path: &String| project.job(CUT).is_temporary && run.outputs_after.contains_key(path);
+            expected.retain(|path, _| !path.starts_with("out/parts/") || may_stay(path));
+        }
         expected.extend(model::all_outputs(tasks));
         let mut actual = run.outputs_after.clone();
         for (label, task) in tasks.iter().filter(|(_, task)| task.is_temporary) {
@@ -120,14 +123,12 @@ impl History {
         check_files(&actual, &expected)
     }
 
-    fn completion(&self, task: &Task, leftovers: &Files) -> Completion {
-        let leftovers = if task.sync == SyncMode::WholeProject { leftovers.clone() } else { Files::new() };
+    fn completion(&self, task: &Task) -> Completion {
         Completion {
             fingerprint: task.fingerprint.clone(),
             outputs: task.outputs.clone(),
             order_only_predecessors: task.order_only_predecessors.clone(),
             execution_counts: self.execution_counts.clone(),
-            leftovers,
         }
     }
 
@@ -159,8 +160,6 @@ impl History {
             (Expectation::Either, "it matches an older run")
         } else if last.order_only_predecessors != now.order_only_predecessors {
             (Expectation::Either, "it has other order-only predecessors")
-        } else if last.leftovers != now.leftovers {
-            (Expectation::Either, "it is given other old outputs")
         } else if task.outputs.iter().any(|(path, text)| old_outputs.get(path) != Some(text)) && task.is_temporary {
             (Expectation::IfNeeded, "a task may need its temporary outputs")
         } else {

@@ -22,6 +22,7 @@ fn rows_are_only_this_runs_outputs() {
         assert_eq!(printed(&env, "--set n=2"), "1 2");
         assert!(env.run_titan("tasks").stdout_text().contains("parts/2"));
         assert_eq!(printed(&env, "--only join"), "1 2");
+        env.write("parts/3", "3\n");
         env.run_titan("clean --force --records").assert_exit_code(0);
         run(&env, "--only join").assert_stderr_contains("takes the 3 rows of 'encode' from the existing files");
     }

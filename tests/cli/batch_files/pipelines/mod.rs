@@ -1,5 +1,6 @@
 //! Tests batch files as pipelines that are run again and again. The `pipeline_oracle` module tests random ones.
 
+mod consistency;
 mod fan_out;
 mod named_files;
 mod old_files;

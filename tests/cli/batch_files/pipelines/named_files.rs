@@ -2,8 +2,6 @@
 
 use super::{ON_HOST, predictions, printed, project, run, sh, with_host};
 
-const CAVEAT: &str = "cannot see what the reused tasks";
-
 #[test]
 fn changed_file_counts_however_the_command_names_it() {
     for (keys, path) in [
@@ -12,7 +10,7 @@ fn changed_file_counts_however_the_command_names_it() {
         ("shell = 'cd data && sh *'", "data/train"),
         ("shell = 'sh WORK/data/train; touch o' | outputs = ['o']", "data/train"),
     ] {
-        let env = project("", &[&format!("name = 'a' | {keys}")]);
+        let env = project("", &[&format!("name = 'a' | {keys} | reuse = true")]);
         env.write("b.toml", env.read_text("b.toml").replace("WORK/", &env.path("").display().to_string()));
         env.write(path, "echo old");
         assert_eq!([printed(&env, ""), printed(&env, "--reuse")], ["old", ""], "{keys}");
@@ -24,7 +22,7 @@ fn changed_file_counts_however_the_command_names_it() {
 
 #[test]
 fn multiplication_names_no_file() {
-    let env = project("", &["name = 'a' | shell = 'echo $((2 * 3))'"]);
+    let env = project("", &["name = 'a' | shell = 'echo $((2 * 3))' | reuse = true"]);
     run(&env, "");
     env.write("unrelated", "");
     assert_eq!(printed(&env, "--reuse"), "");
@@ -33,7 +31,7 @@ fn multiplication_names_no_file() {
 #[test]
 fn glob_counts_a_file_that_is_moved_in_or_linked() {
     for add in ["mv incoming/s2 data/", "mkdir data/s2; ln -s $PWD/incoming/s2/reads data/s2/"] {
-        let env = project("", &["name = 'a' | shell = 'cat data/*/reads'"]);
+        let env = project("", &["name = 'a' | shell = 'cat data/*/reads' | reuse = true"]);
         env.write("data/s1/reads", "one\n");
         env.write("incoming/s2/reads", "two\n");
         run(&env, "");
@@ -46,7 +44,7 @@ fn glob_counts_a_file_that_is_moved_in_or_linked() {
 #[test]
 fn task_whose_script_changed_while_it_waited_is_not_reused() {
     // The first task stands in for a user who edits the script.
-    let env = project("", &["name = 'a' | array = { n = [1, 2] } | shell = 'sh model.sh; sh edit.sh'"]);
+    let env = project("", &["name = 'a' | array = { n = [1, 2] } | shell = 'sh model.sh; sh edit.sh' | reuse = true"]);
     env.write("model.sh", "echo good");
     env.write("edit.sh", "test -e edited || { touch edited; echo echo experiment > model.sh; }");
     assert_eq!(printed(&env, "-j1"), "experiment,good");
@@ -56,17 +54,22 @@ fn task_whose_script_changed_while_it_waited_is_not_reused() {
 }
 
 #[test]
-fn summary_notes_once_that_undeclared_reads_are_not_seen() {
-    let declared = "name = 'c' | shell = 'touch o' | outputs = ['o']";
-    let env = project("", &["name = 'a' | shell = 'true'", "name = 'b' | shell = 'true'", declared]);
-    run(&env, "").assert_stderr_excludes(CAVEAT);
-    run(&env, "--reuse").assert_stderr_count(1, CAVEAT);
-    run(&env, "--reuse --only c").assert_stderr_excludes(CAVEAT);
+fn task_in_the_project_is_reused_only_if_its_own_job_allows_it() {
+    let jobs = [
+        "name = 'a' | shell = 'echo a'",
+        "name = 'b' | shell = 'echo b' | reuse = true",
+        "name = 'c' | shell = 'echo c; touch o' | outputs = ['o']",
+    ];
+    for preamble in ["", "defaults = { reuse = true }"] {
+        let env = project(preamble, &jobs);
+        run(&env, "");
+        assert_eq!(run(&env, "--reuse").assert_stderr_contains("set reuse = true in its job").stdout_text(), "a\n");
+    }
 }
 
 #[test]
 fn task_that_left_its_files_on_a_host_runs_again_locally() {
-    let env = with_host(project("", &["name = 'note' | shell = 'echo ran; echo hello > note.txt'"]));
+    let env = with_host(project("", &["name = 'note' | shell = 'echo ran; echo hello > note.txt' | reuse = true"]));
     assert_eq!([printed(&env, ON_HOST), printed(&env, &format!("{ON_HOST} --reuse"))], ["ran", ""]);
     assert!(!env.path("note.txt").exists());
     run(&env, "--local --reuse").assert_stderr_contains("running note: it left its files on alpha");

@@ -51,7 +51,7 @@ fn omitted_output_of_an_earlier_run_is_not_passed_on() {
         assert_eq!(printed(&env, mode), ["a b"; 6].join(","));
         let output = run(&env, &format!("{mode} --reuse --set hits=a"));
         assert_eq!(sorted_lines(&output), ["a"; 6].join(","), "{mode}");
-        output.assert_stderr_contains("did not write: out/b").assert_stderr_excludes("warning");
+        output.assert_stderr_excludes("warning");
         output.assert_stderr_excludes(".titan-removed");
         assert_eq!(env.read_text("out/b"), "b\n", "the old file stays");
         // The task that wrote nothing is reused, and still hides the old file.
@@ -221,15 +221,6 @@ fn only_gets_the_outputs_of_a_job_with_an_optional_axis_that_has_partly_failed()
     let env = project(HITS, &[SEARCH, user, reader]);
     try_run(&env, "").assert_exit_code(1);
     assert_eq!(printed(&env, "--only r"), "has a");
-}
-
-#[test]
-fn warning_names_each_job_that_got_an_old_file() {
-    let readers = ["a", "b"].map(|name| format!("name = '{name}' | after = ['w'] | inputs = ['out'] | shell = 'true'"));
-    let writer = "name = 'w' | array = { s = ['new'] } | outputs = ['out/{s}'] | shell = 'touch out/{s}'";
-    let env = project("", &[writer, &readers[0], &readers[1]]);
-    env.write("out/old", "");
-    run(&env, "").assert_stderr_contains("'a' got files like").assert_stderr_contains("'b' got files like");
 }
 
 #[test]

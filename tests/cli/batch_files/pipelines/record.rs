@@ -81,7 +81,9 @@ fn results_of_a_killed_run_are_reused() {
 #[test]
 fn concurrent_runs_both_record_their_results() {
     let job = |name: &str, other: &str| {
-        format!("name = '{name}' | shell = 'cd; echo {name}; touch {name}; until test -e {other}; do sleep 0.05; done'")
+        format!(
+            "name = '{name}' | shell = 'cd; echo {name}; touch {name}; until test -e {other}; do sleep 0.05; done' | reuse = true"
+        )
     };
     let env = project("vars = { run = '' }", &[&job("a", "b"), &job("b", "a")]);
     let runs = ["a", "b"]

@@ -4,7 +4,7 @@ use super::{predictions, printed, project, run};
 
 #[test]
 fn inherited_variable_counts_if_the_script_names_it() {
-    let env = project("", &["name = 'a' | shell = 'echo $((RATE))'"]);
+    let env = project("", &["name = 'a' | shell = 'echo $((RATE))' | reuse = true"]);
     let outputs = ["RATE=1", "RATE=1 OTHER=1", "RATE=2"].map(|variables| {
         env.run_sh(&format!("{variables} $titan batch --reuse b.toml")).assert_exit_code(0).stdout_text()
     });
@@ -13,7 +13,7 @@ fn inherited_variable_counts_if_the_script_names_it() {
 
 #[test]
 fn project_file_counts_if_the_script_names_it() {
-    let env = project("", &["name = 'a' | shell = 'sh run.sh; cp run.sh copy; date +%N >> log'"]);
+    let env = project("", &["name = 'a' | shell = 'sh run.sh; cp run.sh copy; date +%N >> log' | reuse = true"]);
     env.write("run.sh", "echo one");
     assert_eq!([printed(&env, ""), printed(&env, "--reuse"), printed(&env, "--reuse")], ["one", "", ""]);
     env.write("run.sh", "echo two");
@@ -27,7 +27,7 @@ fn added_sample_reruns_only_its_own_tasks() {
         &[
             "name = 'a' | array = { s = { lines = 's' } } | shell = 'echo a{s} {v}; touch a/{s}' | outputs = ['a/{s}']",
             "name = 'b' | array = { s = { job = 'a' } } | after = ['a'] | inputs = ['a/{s}'] | shell = 'echo b{s}'",
-            "name = 'c' | array = { s = { job = 'a' } } | after = [{ job = 'a', by = ['s'] }] | shell = 'echo c{s}'",
+            "name = 'c' | array = { s = { job = 'a' } } | after = [{ job = 'a', by = ['s'] }] | shell = 'echo c{s}' | reuse = true",
         ],
     );
     env.write("s", "1\n");
@@ -50,7 +50,13 @@ fn added_sample_reruns_only_its_own_tasks() {
 
 #[test]
 fn predecessor_that_ran_in_an_earlier_batch_still_forces_a_rerun() {
-    let env = project("", &["name = 'a' | shell = 'echo a'", "name = 'b' | after = ['a'] | shell = 'echo b'"]);
+    let env = project(
+        "",
+        &[
+            "name = 'a' | shell = 'echo a' | reuse = true",
+            "name = 'b' | after = ['a'] | shell = 'echo b' | reuse = true",
+        ],
+    );
     assert_eq!(["", "--only a", "--reuse", "--reuse"].map(|options| printed(&env, options)), ["a,b", "a", "b", ""]);
 }
 
@@ -66,8 +72,10 @@ fn under_sync_only_outputs_and_the_batch_file_do_not_count() {
     run(&env, "");
     env.write("b.toml", env.read_text("b.toml").replace("red", "blue"));
     assert_eq!(printed(&env, "--reuse"), "blue");
-    env.write("plot", "edited");
     assert_eq!(printed(&env, "--force plot"), "blue");
+    // An edited output is the user's file, which `train` receives.
+    env.write("plot", "edited");
+    assert_eq!([printed(&env, "--force plot"), printed(&env, "--reuse")], ["blue,train", ""]);
     env.write("module.py", "");
     assert_eq!(predictions(&env, "")[0], "train: will run: module.py is new");
     assert_eq!(printed(&env, "--reuse"), "blue,train");

@@ -53,10 +53,10 @@ fn empty_value_is_an_error_in_map_and_in_rows_from_another_job() {
 }
 
 #[test]
-fn empty_cell_that_widens_a_glob_gets_a_warning() {
+fn empty_cell_that_widens_a_glob_is_an_error() {
     for glob in ["raw/{extra}*", "{extra//}/raw/*"] {
         let env = sheet_project("", &format!("shell = 'true' | inputs = ['{glob}']"));
-        run(&env, "--check").assert_stderr_contains("warning: in row 2 of 'a', an empty value turns an input into");
+        try_run(&env, "--check").assert_exit_code(2).assert_stderr_contains("an empty value turns an input into");
     }
 }
 
@@ -110,8 +110,8 @@ fn named_file_overrides_a_directory_and_the_shared_inputs() {
         output.assert_stderr_excludes("warning");
         assert_eq!(output.stdout_text(), "new\n", "{options}");
     }
-    let output = env.run_titan("map -i d -i new/./d cat ::: d/f").assert_exit_code(0);
-    output.assert_stderr_contains("several inputs have different files for these paths in the task directory: d/f");
+    let output = env.run_titan("map -i d -i new/./d cat ::: d/f").assert_exit_code(1);
+    output.assert_stderr_contains("inputs 'd/f' and 'new/d/f' would both be 'd/f' in the task directory");
 }
 
 #[test]

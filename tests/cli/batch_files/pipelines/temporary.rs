@@ -195,7 +195,7 @@ fn task_that_declares_no_files_gets_those_of_the_tasks_that_it_waits_for() {
     let make =
         "name = 'make' | array = { n = [1, 2] } | shell = 'echo {n} > m/{n}' | outputs = ['m/{n}'] | temporary = true";
     let gather = "name = 'gather' | inputs = [{ job = 'make' }] | shell = 'cp m/1 all' | outputs = ['all']";
-    let count = "name = 'count' | after = ['make'] | shell = 'sh s.sh'";
+    let count = "name = 'count' | after = ['make'] | shell = 'sh s.sh' | reuse = true";
     let notify = "name = 'notify' | after = ['gather'] | shell = 'echo done' | reuse = false";
     let env = project("", &[make, gather, count, notify]);
     env.write("s.sh", "cat m/* | wc -l");
@@ -335,15 +335,14 @@ fn resume_writes_a_missing_file_again() {
 }
 
 #[test]
-fn hint_for_an_outdated_consumer_works() {
+fn retry_reruns_the_consumer_with_all_temporary_files() {
     let make = "name = 'make' | array = { n = [1, 2] } | inputs = ['ok'] | shell = 'grep {n} ok > m/{n}' | \
                 outputs = ['m/{n}'] | temporary = true | retries = 0";
     let gather = "name = 'use' | after = [{ job = 'make', when = 'finished' }] | inputs = ['m/*'] | shell = 'cat m/*'";
     let env = project("", &[make, gather]);
     env.write("ok", "1\n");
     try_run(&env, "").assert_exit_code(1);
-    sh(&env, "echo 2 >> ok; $titan resume --retry-failed").assert_stderr_contains("titan batch --force use b.toml");
-    assert_eq!(printed(&env, "--force use"), "1,2");
+    assert_eq!(sh(&env, "echo 2 >> ok; $titan resume --retry-failed").stdout_text(), "1\n2\n");
 }
 
 #[test]

@@ -139,15 +139,17 @@ fn open_file_stays_in_place_until_it_is_closed() {
 }
 
 #[test]
-fn output_that_is_still_open_is_downloaded_once_with_a_warning() {
+fn task_fails_if_its_output_is_still_open() {
     on_local_and_remote_host(|env, hosts| {
-        let script = worker("", "exec 3> $v.out; yes $v | head -n 5000 >&3");
-        let output = map(env, &format!("{hosts} --sync"), &script, "::: a b c").assert_exit_code(0);
-        output.assert_stderr_contains("output a.out was still open").assert_stderr_excludes("kept");
-        assert_eq!(
-            ["a.out", "b.out", "c.out"].map(|name| env.read_text(name)),
-            ["a\n", "b\n", "c\n"].map(|line| line.repeat(5_000))
-        );
+        let script = worker("", "exec 3> $v.out; echo $v >&3");
+        map(env, &format!("{hosts} --sync"), &script, "::: a b")
+            .assert_exit_code(1)
+            .assert_stderr_contains("output a.out was still open");
+        assert!(!env.path("a.out").exists());
+        // The way out that the error names.
+        map(env, &format!("{hosts} --sync"), &worker("", "exec 3> $v.out; echo $v >&3; exec 3>&-"), "::: a b")
+            .assert_exit_code(0);
+        assert_eq!(["a.out", "b.out"].map(|name| env.read_text(name)), ["a\n", "b\n"]);
     });
 }
 

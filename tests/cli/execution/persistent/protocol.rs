@@ -155,10 +155,10 @@ fn worker_that_omits_the_status_gets_a_warning() {
 }
 
 #[test]
-fn output_after_the_last_task_gets_a_warning() {
+fn output_after_the_last_task_fails_the_batch() {
     let env = env_with_host(1);
     let script = format!("{}; echo late", worker("", "true"));
-    map(&env, "--cluster c.toml", &script, "::: a").assert_exit_code(0).assert_stderr_contains("that output is lost");
+    map(&env, "--cluster c.toml", &script, "::: a").assert_exit_code(1).assert_stderr_contains("that output is lost");
 }
 
 #[test]

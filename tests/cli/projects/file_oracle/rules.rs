@@ -1,7 +1,7 @@
 //! Checks the observable results of a scenario against the rules of the file model in `docs/reference/projects.md`.
 //!
 //! Two tasks are *independent* if neither is a predecessor of the other. If they write different versions of a file,
-//! titan saves one version under another name, as a *conflict copy*.
+//! titan saves one version under another name, as a *conflict copy*, and exits with 1. No warning excuses a wrong result.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,6 +20,7 @@ pub(super) fn check(
 ) -> Result<(), String> {
     let written_by_task = scenario.tasks.iter().map(|task| run.written_files(task)).collect();
     let mut checker = FileModelChecker { scenario, run, written_by_task, check_counts };
+    checker.check_exit_code()?;
     checker.check_task_inputs()?;
     checker.check_project_matches_sequential_run()?;
     checker.check_every_version_is_retrievable()?;
@@ -42,10 +43,21 @@ impl FileModelChecker<'_> {
         if condition { Ok(()) } else { Err(format!("{case}: {detail:?}\nproject: {:?}", self.run.final_project)) }
     }
 
-    /// Returns `true` if titan printed `warning` for `path`. A list of paths that ends in "and N more" may omit `path`,
-    /// so it counts as a match.
-    fn has_warning_for(&self, warning: &str, path: &str) -> bool {
-        self.run.stderr.lines().any(|line| line.contains(warning) && (line.contains(path) || line.ends_with(" more")))
+    /// Returns `true` if the result depends neither on the order of the tasks nor on when the user edited a file.
+    fn has_one_right_result(&self) -> bool {
+        let tasks = &self.scenario.tasks;
+        self.scenario.is_deterministic(&(0..tasks.len()).collect())
+            && !tasks.iter().flat_map(|task| &task.written_paths).any(|path| self.was_edited_locally(path))
+    }
+
+    /// The batch may fail only if there is more than one right result. It must fail if there is a conflict copy.
+    fn check_exit_code(&mut self) -> Result<(), String> {
+        let conflicts = &self.run.summary["conflicts"];
+        if self.run.exit_code == 0 {
+            self.check_case("exit code 0", conflicts.as_array().unwrap().is_empty(), conflicts)
+        } else {
+            self.check_case("exit code 1", !self.has_one_right_result(), conflicts)
+        }
     }
 
     /// Returns the path at which titan saved a task's conflicting version of `path`, if any.
@@ -67,7 +79,7 @@ impl FileModelChecker<'_> {
     /// A task must start with the result of running its predecessors. If that result depends on their order, each of
     /// the task's files must be a version that was uploaded or that a predecessor wrote.
     fn check_task_inputs(&mut self) -> Result<(), String> {
-        for task in &self.scenario.tasks {
+        for task in self.scenario.tasks.iter().filter(|task| self.run.has_run(task)) {
             let actual = self.run.task_start_tree(task);
             if self.scenario.is_deterministic(&task.predecessors) {
                 let expected = self.run.run_sequentially(self.scenario, &task.predecessors);
@@ -92,29 +104,23 @@ impl FileModelChecker<'_> {
     }
 
     /// If the order of the tasks does not matter and the user edited none of their outputs, the final project must
-    /// match a sequential run, apart from caches, local edits and reported deletions.
+    /// match a sequential run, apart from caches and local edits.
     fn check_project_matches_sequential_run(&mut self) -> Result<(), String> {
         let tasks = &self.scenario.tasks;
         let run = self.run;
         let all_task_ids: BTreeSet<usize> = (0..tasks.len()).collect();
-        if !self.scenario.is_deterministic(&all_task_ids)
-            || tasks.iter().flat_map(|task| &task.written_paths).any(|path| self.was_edited_locally(path))
-        {
+        if !self.has_one_right_result() {
             return Ok(());
         }
         // Files that were not uploaded stay in the project, unless a task overwrites them.
         let mut expected = difference(&run.initial_project, &run.expected_uploads);
-        let ignored_files = expected.clone();
+        expected.retain(|path, _| !tasks.iter().any(|task| run.has_deleted(task, path)));
         expected.extend(run.run_sequentially(self.scenario, &all_task_ids));
         expected.retain(|path, _| !path.starts_with(CACHE_DIR));
-        // Titan only reports deletions, so a file that the sequential run deleted may remain in the project.
-        let is_reported_deletion = |path: &String| {
-            expected.get(path) == ignored_files.get(path) && self.has_warning_for("tasks deleted", path)
-        };
         let mut tree_differences =
             [difference(&expected, &run.final_project), difference(&run.final_project, &expected)];
         for tree in &mut tree_differences {
-            tree.retain(|path, _| !self.was_edited_locally(path) && !is_reported_deletion(path));
+            tree.retain(|path, _| !self.was_edited_locally(path));
         }
         self.check_case("equal trees", tree_differences.iter().all(FileTree::is_empty), &tree_differences)
     }
@@ -142,6 +148,8 @@ impl FileModelChecker<'_> {
                             && self.conflict_copy_path(&tasks[other], path).is_none()
                     })
                     .collect();
+                let is_deleted =
+                    tasks.iter().any(|other| other.predecessors.contains(&task_id) && run.has_deleted(other, path));
                 if CACHE_FILES.contains(&path.as_str()) {
                     self.check_case(
                         "cached",
@@ -161,22 +169,19 @@ impl FileModelChecker<'_> {
                 }) {
                     // A successor replaced this version, so there is nothing to check.
                     *self.check_counts.entry("newer version").or_default() += 1;
+                } else if final_node.is_none() || (is_deleted && run.backups.get(path) == Some(node)) {
+                    self.check_case("deleted by a successor", is_deleted && run.backups.contains_key(path), &detail)?;
                 } else if !independent_writers.is_empty() {
-                    // Titan must warn that several tasks wrote the file, unless one task of each pair only changed its
-                    // mtime.
-                    let contents_unchanged_by = |writer: usize| {
-                        run.task_start_tree(&tasks[writer]).get(path).map(node_contents) == Some(node_contents(node))
-                    };
-                    let is_only_touched = independent_writers.iter().all(|&other| {
+                    // A local run would have the lines of both tasks.
+                    let has_appended = |writer: usize| {
+                        let received =
+                            run.task_start_tree(&tasks[writer]).get(path).map(node_contents).map(str::to_owned);
+                        let text = node_contents(node);
                         file_mode(node).is_some()
-                            && file_mode(node) == file_mode(&written_by_task[other][path])
-                            && (contents_unchanged_by(task_id) || contents_unchanged_by(other))
-                    });
-                    self.check_case(
-                        "shared",
-                        is_only_touched || self.has_warning_for("several tasks wrote", path),
-                        &detail,
-                    )?;
+                            && received.is_some_and(|old| text.len() > old.len() && text.starts_with(&old))
+                    };
+                    let has_lost_lines = has_appended(task_id) && independent_writers.iter().copied().any(has_appended);
+                    self.check_case("same contents", !has_lost_lines || run.exit_code == 1, &detail)?;
                 } else {
                     let has_local_append = self.was_edited_locally(path)
                         && final_node
@@ -192,7 +197,13 @@ impl FileModelChecker<'_> {
     /// changed it.
     fn check_local_files_survive(&mut self) -> Result<(), String> {
         let run = self.run;
-        for (task, path) in self.scenario.tasks.iter().filter_map(|task| Some((task, task.local_edit?))) {
+        for (task, path) in self
+            .scenario
+            .tasks
+            .iter()
+            .filter(|task| run.has_run(task))
+            .filter_map(|task| Some((task, task.local_edit?)))
+        {
             self.check_case(
                 "local edit",
                 node_contents(&run.final_project[path]).contains(&format!("edit {}", task.name())),
@@ -205,9 +216,15 @@ impl FileModelChecker<'_> {
             };
             let was_changed_by_task = run.expected_uploads.contains_key(path)
                 && self.written_by_task.iter().any(|files| files.contains_key(path));
+            // A directory has no backup.
+            let is_deleted_directory = matches!(node, FileTreeNode::Directory { .. })
+                && self.scenario.tasks.iter().any(|task| run.has_deleted(task, path));
             self.check_case(
                 "local file",
-                was_changed_by_task || is_preserved_in(&run.final_project) || is_preserved_in(&run.backups),
+                was_changed_by_task
+                    || is_deleted_directory
+                    || is_preserved_in(&run.final_project)
+                    || is_preserved_in(&run.backups),
                 path,
             )?;
         }

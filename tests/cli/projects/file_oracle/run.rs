@@ -13,6 +13,7 @@ use super::tree::{self, FileTree};
 /// The observable results of running a scenario with titan.
 pub(super) struct ScenarioRun<'a> {
     env: &'a TestEnv,
+    pub(super) exit_code: i32,
     pub(super) stderr: String,
     /// The JSON output of the `titan fetch` command that titan suggested, or `null` if it suggested none.
     fetch_report: Value,
@@ -85,7 +86,7 @@ impl<'a> ScenarioRun<'a> {
                 run_titan("attach")
             }
         };
-        assert_eq!(output.exit_code, 0, "{scenario}\n{}", output.stderr);
+        assert!(matches!(output.exit_code, 0 | 1), "{scenario}\n{}", output.stderr);
         assert_eq!(tree::read(&env.path("empty")), FileTree::new(), "{scenario}");
         let stderr_text_after = |marker: &str| output.stderr.lines().find_map(|line| Some(line.split_once(marker)?.1));
         let fetch_report = stderr_text_after("download with: titan ")
@@ -107,8 +108,13 @@ impl<'a> ScenarioRun<'a> {
             backups: stderr_text_after("the previous versions are in ")
                 .map(|backup_dir| read_files_of_p(Path::new(backup_dir)))
                 .unwrap_or_default(),
+            exit_code: output.exit_code,
             stderr: output.stderr,
         }
+    }
+
+    pub(super) fn has_run(&self, task: &ScenarioTask) -> bool {
+        self.env.path(&format!("c/{}.after", task.name())).exists()
     }
 
     /// Returns the contents of a task's directory at the time the task started.
@@ -118,8 +124,20 @@ impl<'a> ScenarioRun<'a> {
 
     /// Returns the files and symlinks that a task created or changed.
     pub(super) fn written_files(&self, task: &ScenarioTask) -> FileTree {
-        let end_tree = tree::read(&self.env.path(&format!("c/{}.after", task.name())));
-        tree::without_directories(tree::difference(&end_tree, &self.task_start_tree(task)))
+        if !self.has_run(task) {
+            return FileTree::new();
+        }
+        tree::without_directories(tree::difference(&self.task_end_tree(task), &self.task_start_tree(task)))
+    }
+
+    fn task_end_tree(&self, task: &ScenarioTask) -> FileTree {
+        tree::read(&self.env.path(&format!("c/{}.after", task.name())))
+    }
+
+    pub(super) fn has_deleted(&self, task: &ScenarioTask, path: &str) -> bool {
+        self.has_run(task)
+            && self.task_start_tree(task).contains_key(path)
+            && !self.task_end_tree(task).contains_key(path)
     }
 
     /// Returns the files that `titan fetch` downloaded for a task.

@@ -160,6 +160,10 @@ impl FileScenario {
                         task.written_paths.extend(operation.written_paths);
                     }
                 }
+                if !is_synced {
+                    // A task must write its declared output.
+                    writeln!(task.script, "echo text > w/required-{}", task.name()).unwrap();
+                }
                 if rng.percent_chance(30) {
                     writeln!(task.script, "echo text > w/optional-{}", task.name()).unwrap();
                 }

@@ -72,6 +72,10 @@ impl OpenPaths {
         self.0.contains_key(rel_path)
     }
 
+    pub(crate) fn writable(&self) -> impl Iterator<Item = &[u8]> {
+        self.0.keys().map(Vec::as_slice).filter(|rel_path| self.is_writable(rel_path))
+    }
+
     pub(crate) fn is_writable(&self, rel_path: &[u8]) -> bool {
         self.0.get(rel_path).is_some_and(|access| *access != FileAccess::Read)
     }

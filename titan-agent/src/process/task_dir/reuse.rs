@@ -10,6 +10,7 @@ use titan_fs::as_path;
 use titan_proto::message::RetainedFiles;
 
 use super::{DirectoryUser, TaskDirectory, UnsentFiles, add_inputs, required_dirs};
+use crate::attempt_events::AttemptReporter;
 use crate::files::pool::total_bytes;
 use crate::files::retained::Retention;
 use crate::files::start_marker::WorkerRecord;
@@ -51,31 +52,6 @@ impl TaskDirectory {
         OpenPaths::new(&self.workspace, &files)
     }
 
-    /// Warns about an output that a worker still has open, and about a file of the worker that looks like an output.
-    pub(in crate::process) fn warn_about_outputs(
-        &mut self,
-        open_output: Option<&[u8]>,
-        withheld_output: Option<&[u8]>,
-    ) {
-        if let Some(path) = withheld_output {
-            self.warn(format!(
-                "{} is neither downloaded nor passed on, because a persistent worker wrote or opened it at its start; \
-                 to make it an output, do that in each task",
-                as_path(path).display()
-            ));
-        }
-        // Each task's output has another name, so one warning has to stand for all of them.
-        if let Some(path) = open_output
-            && !std::mem::replace(&mut self.has_warned_of_open_output, true)
-        {
-            self.warn(format!(
-                "output {} was still open when a persistent worker reported the task's status, so it may be \
-                 incomplete; close each output first",
-                as_path(path).display()
-            ));
-        }
-    }
-
     /// Returns true if an entry of `..` stays while the worker runs, because it is from its start or open.
     pub(super) fn stays_in_parent_dir(&self, entry: &Path) -> bool {
         let existed_at_start = self.start_parent_entries.iter().any(|start_entry| start_entry == entry);
@@ -99,7 +75,7 @@ impl TaskDirectory {
             let (path, location) = (files.largest_path, task_dir.describe_location());
             task_dir.warn(format!("a persistent worker wrote {path} between two tasks; {location}"));
         });
-        result.inspect_err(|error| self.warn(describe_lost_worker_files(error))).unwrap_or(false)
+        result.inspect_err(|error| report_lost_files(&self.reporter, error)).unwrap_or(false)
     }
 
     fn describe_location(&self) -> &'static str {
@@ -136,13 +112,13 @@ impl TaskDirectory {
     /// Like [`Self::release`], for a worker that has exited after its last attempt's outcome was reported.
     pub(in crate::process) fn release_idle(self) {
         let unsent = if self.has_incomplete_inputs { UnsentFiles::Discard } else { UnsentFiles::OfIdleWorker };
-        let (host, reporter) = (Arc::clone(&self.host), self.reporter.clone());
+        let reporter = self.reporter.clone();
         let result = self.release_with(unsent, |task_dir, files| {
             let (path, location) = (files.largest_path, task_dir.describe_location());
             task_dir.warn(format!("a persistent worker has left {path} at its exit; {location}"));
         });
         if let Err(error) = result {
-            host.warn(&reporter, describe_lost_worker_files(&error));
+            report_lost_files(&reporter, &error);
         }
     }
 
@@ -181,6 +157,8 @@ impl TaskDirectory {
     }
 }
 
-fn describe_lost_worker_files(error: &io::Error) -> String {
-    format!("cannot keep the files that a persistent worker wrote after its task, so they are deleted: {error}")
+fn report_lost_files(reporter: &AttemptReporter, error: &io::Error) {
+    reporter.report_lost_results(format!(
+        "cannot keep the files that a persistent worker wrote after its task: {error}; write them before the status"
+    ));
 }

@@ -58,6 +58,7 @@ pub(super) fn stop_workers(workers: Vec<IdleWorker>, timeout: Duration) {
 impl IdleWorker {
     /// Discards the worker's output until it has exited. Returns false if it is still running at `deadline`.
     fn wait_for_exit(&mut self, deadline: Instant) -> bool {
+        let mut has_lost_output = false;
         loop {
             let root = &mut self.process.root;
             let [stdout, stderr] = root.pipes.each_ref().map(|pipe| pipe.as_ref().map(AsFd::as_fd));
@@ -75,10 +76,11 @@ impl IdleWorker {
                 }
             }
             let [has_stdout_data, _] = has_data;
-            if has_stdout_data {
-                self.warn(
+            if has_stdout_data && !std::mem::replace(&mut has_lost_output, true) {
+                self.reporter.report_lost_results(
                     "a persistent worker wrote to stdout after its last task, and that output is lost; flush stdout \
-                     before reporting a task's status",
+                     before reporting a task's status, and print other messages to stderr"
+                        .to_owned(),
                 );
             }
             if has_exited || time_left.is_zero() {

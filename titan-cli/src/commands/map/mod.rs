@@ -36,6 +36,7 @@ use titan_config::templates::packing::PackingLimits;
 use titan_config::templates::parser::{PlusOptions, TemplateParser};
 use titan_config::values::combine::TaskInputs;
 use titan_config::values::header::TableHeader;
+use titan_engine::tasks::feed::ValueObserver;
 use titan_engine::tasks::spec::workdir;
 use titan_lifecycle::logs::joblog_resume::{self, LoggedTasks};
 use titan_lifecycle::logs::previous_batch;
@@ -132,7 +133,7 @@ pub(crate) fn run(args: &MapArgs) -> Result<u8, CliError> {
         }
     }
     set_jobs(args, &mut batch, job)?;
-    check_first_tasks(args, &batch, &mut task_inputs)?;
+    let value_observer = check_first_tasks(args, &batch, &mut task_inputs)?;
     let retry_failed = args.printing.resume_failed;
     let append_to_logs = args.printing.resume || retry_failed;
     let logged_tasks = match &args.printing.joblog {
@@ -149,7 +150,8 @@ pub(crate) fn run(args: &MapArgs) -> Result<u8, CliError> {
     let unlogged_results = previous
         .as_ref()
         .and_then(|previous| UnloggedResults::load(previous, &batch, retry_failed, &*frontend::terminal()));
-    let start_options = StartOptions { append_to_logs, ..frontend::start_options(&args.common.storage, &batch) };
+    let mut start_options = StartOptions { append_to_logs, ..frontend::start_options(&args.common.storage, &batch) };
+    start_options.engine_options.value_observers.extend(value_observer);
     let mut new_batch = NewBatch::create(batch, start_options, frontend::terminal())?;
     let OpenBatch { batch, directory, recovered, .. } = &mut new_batch.0;
     if let Some(saved_pipe) = saved_pipe {
@@ -269,8 +271,12 @@ pub(crate) fn set_jobs(args: &MapArgs, batch: &mut Batch, job: Job) -> Result<()
 /// Checks the command and files of the first tasks.
 ///
 /// If the number of tasks is unknown, as with a pipe, no values are read, because reading could block.
-fn check_first_tasks(args: &MapArgs, batch: &Batch, task_inputs: &mut TaskInputs) -> Result<(), CliError> {
-    let Some(job) = batch.jobs.first() else { return Ok(()) };
+fn check_first_tasks(
+    args: &MapArgs,
+    batch: &Batch,
+    task_inputs: &mut TaskInputs,
+) -> Result<Option<ValueObserver>, CliError> {
+    let Some(job) = batch.jobs.first() else { return Ok(None) };
     let should_check_files = !args.files.skip_file_checks && workdir(batch, job) == TaskWorkdir::Scratch;
     // With `--halt`, tasks may share an output on purpose, because only one of them is expected to write it.
     let should_compare_outputs = should_check_files && !job.outputs.is_empty() && batch.settings.halt.is_none();
@@ -295,10 +301,12 @@ fn check_first_tasks(args: &MapArgs, batch: &Batch, task_inputs: &mut TaskInputs
     let command: Vec<Vec<u8>> = command.iter().map(CommandArg::preview).collect();
     checks::check_shell_function(&batch.cluster, &command, &job.env)?;
     batch.check_allocations(&job.limits.request).map_err(Error::from)?;
-    if should_check_files {
-        undeclared_inputs::check(batch, job, &command, first_values.as_ref())?;
+    if !should_check_files {
+        return Ok(None);
     }
-    Ok(())
+    undeclared_inputs::check(batch, job, &command, first_values.as_ref())?;
+    let awaits_values = first_values.is_none() && !job.stdin.is_chunk() && !job.is_embedded;
+    Ok(awaits_values.then(|| undeclared_inputs::check_when_read(batch)))
 }
 
 /// Saves Titan's stdin to a file in the batch directory, so that every task can read it.

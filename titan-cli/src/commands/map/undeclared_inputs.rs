@@ -11,16 +11,27 @@ use std::path::Path;
 use titan_config::cluster::ConnectionMethod;
 use titan_config::templates::shell::words::named_paths;
 use titan_config::text::printable;
+use titan_config::values::ValuesError;
 use titan_config::values::combine::ValueRow;
 use titan_engine::tasks::command::task_files;
-use titan_project::files::listing::InputFile;
+use titan_engine::tasks::feed::ValueObserver;
 use titan_project::files::{TaskFiles, listing};
 use titan_project::snapshot::list_shared_inputs;
-use titan_proto::files::escape_glob;
+use titan_proto::files::{LocalPath, escape_glob};
 use titan_spec::batch::job::expand_command;
 use titan_spec::batch::{Batch, Job};
 
 use crate::exit::{self, CliError};
+
+/// Returns an observer that runs [`check`] once a pipe has supplied the first task's values.
+pub(super) fn check_when_read(batch: &Batch) -> ValueObserver {
+    let mut unchecked_batch = Some(batch.clone());
+    Box::new(move |values| {
+        let Some(batch) = unchecked_batch.take() else { return Ok(()) };
+        let result = check(&batch, &batch.jobs[0], &[], Some(&values.to_vec()));
+        result.map_err(|error| ValuesError::Rejected(titan_config::Error::from(error).problem))
+    })
+}
 
 /// Checks the files of the first task. The error names the undeclared file and the option to add.
 pub(super) fn check(
@@ -46,10 +57,17 @@ pub(super) fn check(
         None => TaskFiles::default(),
     };
     // Ignore a missing input here. Its task reports the error when it runs.
-    let declared_inputs: LazyCell<Vec<InputFile>, _> = LazyCell::new(|| {
-        let shared_inputs = list_shared_inputs(batch, job, None).unwrap_or_default().files;
-        shared_inputs.into_iter().chain(listing::list(&batch.root, files.inputs()).unwrap_or_default()).collect()
-    });
+    let shared_files = LazyCell::new(|| list_shared_inputs(batch, job, None).unwrap_or_default());
+    let own_inputs = LazyCell::new(|| listing::list(&batch.root, files.inputs()).unwrap_or_default());
+    let declared_inputs = || shared_files.files.iter().chain(own_inputs.iter());
+    let arrives_empty = |arg: &[u8]| {
+        let dir = LocalPath::new(arg);
+        let has_contents =
+            !dir.is_empty() && dir.as_path().read_dir().is_ok_and(|mut entries| entries.next().is_some());
+        has_contents
+            && shared_files.emptied_dirs.iter().any(|emptied| LocalPath::new(emptied).encloses(&dir))
+            && !own_inputs.iter().any(|input| dir.encloses(&input.task_path))
+    };
     let is_undeclared_file = |arg: &[u8]| {
         let path = Path::new(OsStr::from_bytes(arg));
         let task_path = arg.trim_prefix(b"./");
@@ -57,7 +75,7 @@ pub(super) fn check(
         // directory.
         let canonical_path = std::fs::canonicalize(path).unwrap_or_default();
         path.is_file()
-            && !declared_inputs.iter().any(|input| *input.task_path == *task_path || input.local_path == canonical_path)
+            && !declared_inputs().any(|input| *input.task_path == *task_path || input.local_path == canonical_path)
     };
     let is_output = |arg: &[u8]| files.outputs.iter().any(|output| output.pattern.covers(arg.trim_prefix(b"./")));
     let undeclared_error = |arg: &[u8], option: &str| {
@@ -84,6 +102,18 @@ pub(super) fn check(
         && !(is_output(value) && is_only_written(job, values, value))
     {
         return undeclared_error(value, "-i {}");
+    }
+    if let Some(value) = first_values.and_then(|values| values.first())
+        && job.sync.is_some()
+        && !(files.has_declared_outputs() && is_output(value))
+        && arrives_empty(value)
+    {
+        let dir = printable(&String::from_utf8_lossy(value));
+        let message = format!(
+            "'{dir}' is a local directory whose contents --sync leaves out: add -i {{}} (if the task only writes to \
+             it, add --no-stage-check)"
+        );
+        return Err(CliError::new(exit::USAGE, message));
     }
     let relative_program_path = command.first().filter(|arg| arg.contains(&b'/') && arg.first() != Some(&b'/'));
     if let Some(program) = relative_program_path.filter(|arg| is_undeclared_file(arg)) {

@@ -16,9 +16,17 @@ const MAX_DIRECTORIES: usize = 4;
 /// Maximum number of words between the name of a shell and its `-c`.
 const MAX_SHELL_OPTIONS: usize = 6;
 
-/// Returns a glob pattern for each word of `args`, apart from the targets of output redirections.
+/// Returns `true` for a program that does not read the files that it names.
+fn reads_no_files(program: &[u8]) -> bool {
+    matches!(program, b"rm" | b"mkdir")
+}
+
+/// Returns a glob pattern for each word of `args` that may name a file which the command reads.
 pub fn named_paths(args: &[Vec<u8>]) -> BTreeSet<Vec<u8>> {
     let mut patterns = BTreeSet::new();
+    if args.first().is_some_and(|program| reads_no_files(program)) {
+        return patterns;
+    }
     for (index, arg) in args.iter().enumerate() {
         add_word(&escape_glob(arg), is_followed_by_script(&args[..index]), &[], MAX_DEPTH, &mut patterns);
     }
@@ -145,10 +153,13 @@ pub(super) enum Role {
     Separator,
 }
 
-/// Like [`split_with_roles`], with only the arguments.
+/// Returns the arguments of the commands in a script, apart from the commands that read no files.
 fn split(script: &[u8], separators: &[u8]) -> Vec<Vec<u8>> {
-    let words = split_with_roles(script, separators).into_iter();
-    words.filter(|(role, _)| *role == Role::Argument).map(|(_, word)| word).collect()
+    let words = split_with_roles(script, separators);
+    let commands = words.split(|(role, _)| *role == Role::Separator);
+    let words =
+        commands.filter(|command| command.first().is_none_or(|(_, program)| !reads_no_files(program))).flatten();
+    words.filter(|(role, _)| *role == Role::Argument).map(|(_, word)| word.clone()).collect()
 }
 
 /// Splits a script into glob patterns, at whitespace and `separators` outside quotes.
@@ -201,14 +212,15 @@ mod tests {
     fn finds_files_that_are_read_but_not_those_that_are_written() {
         let script = "# it's notes\n./run --config=a.yml 'b c'.txt < in/*.csv >out 2>> log; ! echo $((2 * 3))\n\
                       python -c \"open('d.txt')\"; cd sub && . \"$PWD/env.sh\"";
-        let script = substitute_variables(format!("{script}; d=$D/e; grep -ff ${{d}}/g").as_bytes(), &|name| {
-            Some(name.to_ascii_lowercase())
-        });
+        let script = substitute_variables(
+            format!("{script}; rm -f gone; mkdir -p made; d=$D/e; grep -ff ${{d}}/g").as_bytes(),
+            &|name| Some(name.to_ascii_lowercase()),
+        );
         let patterns = named_paths(&[b"sh".to_vec(), b"-c".to_vec(), script]);
         for path in ["./run", "a.yml", "b c.txt", "in/*.csv", "d.txt", "sub/./env.sh", "f", "d/e/g"] {
             assert!(patterns.contains(path.as_bytes()), "{path}");
         }
-        for path in ["notes", "out", "log", "*", "!"] {
+        for path in ["notes", "out", "log", "gone", "made", "*", "!"] {
             assert!(!patterns.contains(path.as_bytes()), "{path}");
         }
     }

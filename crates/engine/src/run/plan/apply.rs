@@ -4,13 +4,11 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use titan_config::Error;
-use titan_manager::journal::{JournalEntry, OutputNoteKind, RowChunk};
+use titan_manager::journal::{JournalEntry, RowChunk};
 use titan_manager::{ManagerRecord, TaskLifecycle, TaskOutcome};
-use titan_project::commit::{CommitOutcome, Committer, ProjectContext};
-use titan_project::reads::InputCaveats;
+use titan_project::commit::{Committer, ProjectContext};
 use titan_project::reuse::Reuse;
 use titan_project::snapshot::InputSnapshot;
-use titan_proto::files::LocalPath;
 use titan_proto::id::{JobId, TaskId};
 use titan_spec::batch::TaskArray;
 use titan_system::now_ms;
@@ -33,7 +31,7 @@ impl PreparedBatch<'_> {
         let committer = Committer::new(project, self.restore_versions(), self.directory);
         let mut restored_paths: BTreeSet<Vec<u8>> = BTreeSet::new();
         let mut is_project_as_planned = true;
-        for (task, ReusedTask { mut reuse, caveats, is_settled }) in reused {
+        for (task, ReusedTask { mut reuse, is_settled }) in reused {
             let is_first_of_group = task.index % self.jobs[task.job.0 as usize].spec.group_size == 0;
             // An earlier task may have restored its own version of an output.
             if is_settled && is_first_of_group && reuse.result.paths().any(|path| restored_paths.contains(path)) {
@@ -41,10 +39,8 @@ impl PreparedBatch<'_> {
             }
             if is_settled && is_project_as_planned {
                 restored_paths.extend(reuse.result.restored_paths().map(<[u8]>::to_vec));
-                self.complete(task, reuse, caveats, is_first_of_group.then_some(&committer))?;
+                self.complete(task, reuse, is_first_of_group.then_some(&committer))?;
             } else {
-                let notes = input_notes(caveats).collect();
-                self.append(committer.publish_notes(task, notes));
                 self.reuse.set_planned(task, Some(reuse));
             }
         }
@@ -75,19 +71,12 @@ impl PreparedBatch<'_> {
 
     /// Journals a task as completed without an attempt. `committer` is `None` if another task of its group has
     /// committed the files.
-    fn complete(
-        &mut self,
-        task: TaskId,
-        reuse: Reuse,
-        caveats: InputCaveats,
-        committer: Option<&Committer>,
-    ) -> Result<(), Error> {
+    fn complete(&mut self, task: TaskId, reuse: Reuse, committer: Option<&Committer>) -> Result<(), Error> {
         let mut entries = self.reuse.accept(task, reuse);
         if let (Some(result), Some(committer)) = (self.reuse.take_uncommitted_result(task), committer) {
             let files =
                 self.jobs[task.job.0 as usize].tasks.to_job_tasks().declared_files(task.index).unwrap_or_default();
-            let mut outcome: CommitOutcome = committer.commit_reused_result(task, &result, &files)?;
-            outcome.notes.extend(input_notes(caveats));
+            let outcome = committer.commit_reused_result(task, &result, &files)?;
             entries.extend(committer.publish(task, &outcome));
         }
         let outcome = TaskOutcome::without_attempt(task, TaskLifecycle::Completed);
@@ -103,8 +92,4 @@ impl PreparedBatch<'_> {
             self.recovered.apply(entry, /* is_synced */ true);
         }
     }
-}
-
-fn input_notes(caveats: InputCaveats) -> impl Iterator<Item = (LocalPath, OutputNoteKind)> {
-    caveats.into_iter().map(|(caveat, path)| (path, OutputNoteKind::Caveat(caveat)))
 }

@@ -9,7 +9,6 @@ use titan_config::Error;
 use titan_config::values::combine::ValueRow;
 use titan_project::environment::Environment;
 use titan_project::files::TaskFiles;
-use titan_project::reads::InputCaveats;
 use titan_project::reuse::{RerunReason, Reuse, ReuseCache};
 use titan_project::staging::InputStager;
 use titan_proto::id::{JobId, TaskId};
@@ -68,7 +67,7 @@ struct PlannedJob {
 }
 
 /// The results for all tasks of a row, or else the prediction.
-type Decision = Result<Vec<(Reuse, InputCaveats)>, Prediction>;
+type Decision = Result<Vec<Reuse>, Prediction>;
 
 impl NeededTasks {
     fn consumer_of(&self, task: TaskId) -> Option<JobId> {
@@ -219,7 +218,7 @@ impl Pass {
         self.tasks_of_row(job, row).map(|task| self.decide(task)).collect()
     }
 
-    fn decide(&self, task: TaskId) -> Result<(Reuse, InputCaveats), Prediction> {
+    fn decide(&self, task: TaskId) -> Result<Reuse, Prediction> {
         let (planned, versions) = (&self.jobs[task.job.0 as usize], &self.stager.versions);
         if let Some(reason) = self.needed.reasons.get(&task) {
             return Err(Prediction::WillRun(reason.clone()));
@@ -244,7 +243,7 @@ impl Pass {
         }
         let partner_among = |among, ignored_jobs| find_partner(task, among, ignored_jobs, &versions.lock().order);
         let no_jobs = BTreeSet::new();
-        let caveats = files.and_then(|files| Ok(self.stager.sign(task, &files, &mut signature)?)).map_err(|error| {
+        files.and_then(|files| Ok(self.stager.sign(task, &files, &mut signature)?)).map_err(|error| {
             // A pending task may create a missing input without declaring it.
             let predecessor = partner_among(&self.pending.all, &no_jobs);
             predecessor.map_or_else(|| Prediction::WillFail(error.to_string()), Prediction::DependsOn)
@@ -260,7 +259,7 @@ impl Pass {
             (Ok(reuse), None, Some(consumer)) if reuse.result.has_absent_files() => {
                 Err(Prediction::WillRun(RerunReason::NeededBy(self.job(consumer).name.clone())))
             }
-            (Ok(reuse), None, _) => Ok((reuse, caveats)),
+            (Ok(reuse), None, _) => Ok(reuse),
             (Err(reason), ..)
                 if self.plan.options.is_dry_run
                     && self.job(task.job).environment.has_venv()
@@ -278,8 +277,8 @@ impl Pass {
     fn add_row(&mut self, job: JobId, row: u32, decision: Decision) -> io::Result<()> {
         let prediction = match decision {
             Ok(results) => {
-                for (task, (reuse, caveats)) in self.tasks_of_row(job, row).zip(results) {
-                    self.add_reused(task, reuse, caveats)?;
+                for (task, reuse) in self.tasks_of_row(job, row).zip(results) {
+                    self.add_reused(task, reuse)?;
                 }
                 Prediction::Reused
             }
@@ -294,14 +293,16 @@ impl Pass {
         Ok(())
     }
 
-    fn add_reused(&mut self, task: TaskId, reuse: Reuse, caveats: InputCaveats) -> io::Result<()> {
+    fn add_reused(&mut self, task: TaskId, reuse: Reuse) -> io::Result<()> {
         if reuse.result.has_absent_files() {
             self.note_absent_inputs(task);
         }
         self.reuse.assume_reused(task, &reuse, &self.stager.versions, &self.stager.hasher.version_store)?;
         let is_settled = self.unsettled.is_empty() || self.find_unsettled_predecessor(task).is_none();
-        self.unsettled.extend((!is_settled).then_some(task));
-        self.plan.reused.insert(task, ReusedTask { reuse, caveats, is_settled });
+        if !is_settled {
+            self.unsettled.insert(task);
+        }
+        self.plan.reused.insert(task, ReusedTask { reuse, is_settled });
         Ok(())
     }
 

@@ -50,8 +50,8 @@ impl PendingTasks {
                     .find_map(|writers| predecessors.iter().find(|tasks| overlaps(tasks, writers)))
                     .map(|tasks| tasks.job)
             }
-            // The copy of the project is a read of its own, and the rest of the project is not part of a signature.
-            Read::NamedInCopy(_) | Read::WorkingDirectory => None,
+            // The rest of the project is not part of a signature.
+            Read::WorkingDirectory => None,
         };
         reads.iter().find_map(producer_of)
     }

@@ -14,6 +14,8 @@ pub struct RecordedWarnings {
     texts: BTreeSet<(HostId, String)>,
     /// Whether the warning about processes that a task left running was recorded. It is given only once per batch.
     has_stray_processes: bool,
+    /// The first report of a host that it has lost results of completed tasks.
+    pub lost_results: Option<(HostId, String)>,
 }
 
 impl RecordedWarnings {
@@ -24,6 +26,10 @@ impl RecordedWarnings {
                 self.texts.len() < MAX_WARNINGS && self.texts.insert((*host, text.clone()))
             }
             TimelineEvent::StrayProcesses { .. } => !std::mem::replace(&mut self.has_stray_processes, true),
+            TimelineEvent::ResultsLost { host, text } if self.lost_results.is_none() => {
+                self.lost_results = Some((*host, text.clone()));
+                true
+            }
             _ => false,
         }
     }

@@ -2,22 +2,24 @@
 
 use std::collections::BTreeSet;
 use std::io;
-use std::path::Path;
 
-use titan_config::paths::resolve_path;
 use titan_fs::parent_dir;
-use titan_manager::journal::{CommittedContent, CommittedFile, OutputCaveat, OutputNoteKind};
-use titan_proto::files::LocalPath;
-use titan_spec::paths::{DeclaredOutput, path_to_bytes};
+use titan_manager::journal::{CommittedContent, CommittedFile, InputVersion, OutputNoteKind};
+use titan_proto::files::{LocalPath, TaskPath};
+use titan_spec::paths::path_to_bytes;
 
-use super::{EntryDestination, ResultUnpacker, UnpackedEntry, WriteEvidence};
-use crate::commit::{ChangeSet, StagedFile};
+use super::{EntryDestination, ResultUnpacker, UnpackedEntry};
+use crate::commit::{ChangeSet, StagedFile, TaskInputVersion};
 
 impl ResultUnpacker<'_> {
     pub(super) fn build_change_set(&self) -> io::Result<ChangeSet> {
         let task_has_successors = self.committer.project.jobs_with_successors.contains(&self.task.job);
-        let mut changes =
-            ChangeSet { notes: [self.declared_output_caveats(), self.notes.clone()].concat(), ..ChangeSet::default() };
+        let appended_paths = self.task_files.appended_paths.iter().map(TaskPath::local_path).collect();
+        let mut changes = ChangeSet { notes: self.notes.clone(), appended_paths, ..ChangeSet::default() };
+        for dir in &self.created_directories {
+            let dir = LocalPath::in_project(&self.committer.project.root, dir);
+            changes.notes.push((dir, OutputNoteKind::CreatedDirectory));
+        }
         let nonempty_dirs: BTreeSet<&[u8]> =
             self.unpacked_entries.iter().map(|entry| path_to_bytes(parent_dir(entry.local_path.as_path()))).collect();
         let journaled_entries = self.unpacked_entries.iter().filter(|entry| {
@@ -85,7 +87,7 @@ impl ResultUnpacker<'_> {
     /// Returns an entry for each optional output. Even a directory or a glob that the task has written may lack files.
     fn omitted_outputs(&self) -> Vec<CommittedFile> {
         let mut files = Vec::new();
-        for (output, _) in &self.declared_outputs {
+        for output in self.task_files.declared_outputs() {
             if output.is_optional && !self.task_files.updates_in_place(output) {
                 let path = output.local_glob();
                 files.push(CommittedFile { path, prefix_len: output.prefix_len(), content: CommittedContent::Omitted });
@@ -96,39 +98,15 @@ impl ResultUnpacker<'_> {
 
     /// Adds the versions of the changed inputs to `changes`. An input that is not in `output_paths` counts as deleted.
     fn add_changed_inputs(&self, output_paths: &BTreeSet<&[u8]>, changes: &mut ChangeSet) {
-        let task_has_successors = self.committer.project.jobs_with_successors.contains(&self.task.job);
-        let dirs_with_changed_inputs: BTreeSet<&Path> =
-            self.changed_inputs.keys().map(|local_path| parent_dir(local_path.as_path())).collect();
         for (local_path, &(prefix_len, input_version)) in &self.changed_inputs {
             changes.input_versions.insert(local_path.clone(), input_version);
             if !output_paths.contains(&local_path[..]) {
+                let TaskInputVersion { content, size_and_mtime, .. } = input_version;
+                changes.add_deletion(local_path, InputVersion { content, size_and_mtime });
                 let deletion =
                     CommittedFile { path: local_path.clone(), prefix_len, content: CommittedContent::Deleted };
-                // Warn only about the innermost deleted paths: about `tmp/a.txt`, but not also about `tmp`.
-                let is_leaf = !dirs_with_changed_inputs.contains(local_path.as_path());
-                changes
-                    .notes
-                    .extend(is_leaf.then(|| (local_path.clone(), OutputNoteKind::Caveat(OutputCaveat::Deleted))));
-                changes.journal_only_entries.extend(task_has_successors.then_some(deletion));
+                changes.journal_only_entries.push(deletion);
             }
         }
-    }
-
-    /// Returns a caveat for each declared output whose older files the user could mistake for results. That applies if
-    /// the task did not write the output, or if the output is a directory that already existed.
-    fn declared_output_caveats(&self) -> Vec<(LocalPath, OutputNoteKind)> {
-        let to_note = |(output, evidence): &(&DeclaredOutput, WriteEvidence)| {
-            let resolved_path = resolve_path(&self.committer.project.root, output.declared_path());
-            let caveat = match evidence {
-                WriteEvidence::Nothing if output.is_optional => OutputCaveat::MayMatchOldFiles,
-                WriteEvidence::Nothing | WriteEvidence::UnchangedFile => OutputCaveat::NotWritten,
-                _ if resolved_path.is_dir() && !self.created_directories.contains(&resolved_path) => {
-                    OutputCaveat::MayMatchOldFiles
-                }
-                _ => return None,
-            };
-            Some((output.local_glob(), OutputNoteKind::Caveat(caveat)))
-        };
-        self.declared_outputs.iter().filter_map(to_note).collect()
     }
 }

@@ -165,8 +165,8 @@ impl ResultUnpacker<'_> {
                     DirectoryMode::new(local_mode, mode_change, entry.sent_mode, *titan_fs::UMASK);
                 // If the directory is merely a parent of a declared output, a task can only remove permissions, not add
                 // them.
-                let is_undeclared_parent =
-                    entry.declaration == OutputDeclaration::Undeclared && !self.declared_outputs.is_empty();
+                let is_undeclared_parent = entry.declaration == OutputDeclaration::Undeclared
+                    && !self.task_files.declared_outputs().is_empty();
                 directory_handle.set_permissions(Permissions::from_mode(if is_undeclared_parent {
                     mode & local_mode
                 } else {

@@ -50,9 +50,6 @@ pub(super) struct ResultUnpacker<'a> {
     committer: &'a Committer,
     task: TaskId,
     task_files: &'a TaskFiles,
-    /// The outputs that the user declared, each with the strongest evidence so far that the task wrote it. Empty if
-    /// `--sync` downloads all changes.
-    declared_outputs: Vec<(&'a DeclaredOutput, WriteEvidence)>,
     unpacked_entries: Vec<UnpackedEntry>,
     /// The writer and hasher of the file whose content is being unpacked.
     current_file: Option<(BufWriter<File>, BlobHasher)>,
@@ -70,15 +67,6 @@ pub(super) struct ResultUnpacker<'a> {
     restricted_parent_input_versions: BTreeMap<Vec<u8>, TaskInputVersion>,
     /// The caveats found so far, each with its local path.
     notes: Vec<(LocalPath, OutputNoteKind)>,
-}
-
-/// What the result contains for a declared output, from the weakest to the strongest evidence that the task wrote it.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum WriteEvidence {
-    Nothing,
-    Directory,
-    UnchangedFile,
-    WrittenFile,
 }
 
 /// A file, symlink or directory from the result, with its local path and attributes.
@@ -111,12 +99,10 @@ enum EntryDestination {
 
 impl<'a> ResultUnpacker<'a> {
     pub(super) fn new(committer: &'a Committer, task: TaskId, task_files: &'a TaskFiles) -> Self {
-        let declared_outputs = task_files.declared_outputs().iter();
         Self {
             committer,
             task,
             task_files,
-            declared_outputs: declared_outputs.map(|output| (output, WriteEvidence::Nothing)).collect(),
             unpacked_entries: Vec::new(),
             current_file: None,
             changed_inputs: BTreeMap::new(),
@@ -225,22 +211,13 @@ impl<'a> ResultUnpacker<'a> {
         if is_old_copy && output.is_optional && !self.task_files.outputs.iter().any(is_required) {
             return Ok(());
         }
-        let evidence = match content {
-            _ if content.is_directory() => WriteEvidence::Directory,
-            // A `--sync` task sends only the files that it wrote, so even an unchanged file counts as written.
-            _ if content.is_unchanged() && !self.task_files.is_synced() => WriteEvidence::UnchangedFile,
-            _ => WriteEvidence::WrittenFile,
-        };
-        for (_, strongest_evidence) in
-            self.declared_outputs.iter_mut().filter(|(output, _)| output.pattern.covers(task_path))
-        {
-            *strongest_evidence = evidence.max(*strongest_evidence);
-        }
         titan_config::paths::check_project_exists(&self.committer.project.root)?;
-        let declaration = match output.declared_path() {
-            _ if self.declared_outputs.is_empty() => OutputDeclaration::Undeclared,
-            declared_path if declared_path == local_path => OutputDeclaration::ByName,
-            _ => OutputDeclaration::ByPattern,
+        let declaration = if !self.task_files.has_declared_outputs() {
+            OutputDeclaration::Undeclared
+        } else if output.declared_path() == local_path {
+            OutputDeclaration::ByName
+        } else {
+            OutputDeclaration::ByPattern
         };
         // A host sends an input directory even if only its modification time has changed. If the directory no longer
         // exists locally, skip it, rather than recreating it or reporting its path as blocked.

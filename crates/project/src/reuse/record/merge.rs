@@ -11,7 +11,7 @@ use titan_manager::journal::{
     BatchKey, CommittedContent, CommittedFile, FileAttributes, NamedFilesCheck, OutputCaveat, OutputNoteKind,
     ResultOrigin, SignaturePart, WorkdirKind,
 };
-use titan_proto::files::BlobId;
+use titan_proto::files::{BlobId, LocalPath};
 use titan_proto::id::{AttemptId, JobId, TaskId};
 use titan_spec::batch::{Job, JobValues};
 use titan_store::history::{BatchHistory, TaskView};
@@ -92,10 +92,17 @@ impl<'a> BatchResults<'a> {
             }
             for note in member.output_notes() {
                 match note.kind {
-                    OutputNoteKind::Caveat(
-                        caveat @ (OutputCaveat::Deleted | OutputCaveat::NotWritten | OutputCaveat::MayMatchOldFiles),
-                    ) => caveats.push((note.path.clone(), caveat)),
-                    OutputNoteKind::Caveat(_) | OutputNoteKind::Attributes(_) | OutputNoteKind::Absent => {}
+                    OutputNoteKind::Caveat(caveat @ (OutputCaveat::Deleted | OutputCaveat::NotWritten)) => {
+                        caveats.push((note.path.clone(), caveat));
+                    }
+                    OutputNoteKind::Caveat(OutputCaveat::LostAppend) => {
+                        return Err(NotReusable::OutputNotInPlace(note.path.to_vec()));
+                    }
+                    OutputNoteKind::Caveat(_)
+                    | OutputNoteKind::Attributes(_)
+                    | OutputNoteKind::Absent
+                    | OutputNoteKind::DeletedInput(_)
+                    | OutputNoteKind::CreatedDirectory => {}
                     OutputNoteKind::Renamed { .. } | OutputNoteKind::Blocked { .. } | OutputNoteKind::Cached(_) => {
                         return Err(NotReusable::OutputNotInPlace(note.path.to_vec()));
                     }
@@ -154,8 +161,10 @@ impl Record {
         run.shared_inputs.extend(shared_inputs);
         run.outputs.clear();
         let tasks: Vec<TaskView<'_>> = batch.history.tasks().collect();
+        let edits = batch.history.batch.iter().flat_map(titan_spec::batch::Batch::edited_outputs);
+        let mut edited_paths: BTreeSet<&LocalPath> = edits.map(|edit| &edit.path).collect();
         for task in &tasks {
-            self.add_written_files(batch, task, &mut run);
+            self.add_written_files(batch, task, &mut run, &mut edited_paths);
         }
         for job_tasks in tasks.chunk_by(|a, b| a.task.job == b.task.job) {
             let id = job_tasks[0].task.job;
@@ -183,9 +192,24 @@ impl Record {
         self.remove_unused();
     }
 
-    fn add_written_files(&mut self, batch: &BatchResults<'_>, task: &TaskView<'_>, run: &mut RecordedRun) {
+    /// `edited_paths` are the outputs that the user had edited before the batch, and that no task has written since.
+    fn add_written_files(
+        &mut self,
+        batch: &BatchResults<'_>,
+        task: &TaskView<'_>,
+        run: &mut RecordedRun,
+        edited_paths: &mut BTreeSet<&LocalPath>,
+    ) {
+        let created_dirs = task.output_notes().iter().filter(|note| note.kind == OutputNoteKind::CreatedDirectory);
+        self.created_dirs.extend(created_dirs.map(|note| note.path.clone()));
         let own_inputs = task.signature().map_or(&[][..], |signature| &signature.parts.parts);
-        for (CommittedFile { path, content, .. }, attributes) in files_with_attributes(task) {
+        // After `mv` or `gzip`, the task's files are the only copy of the user's data.
+        let has_moved_source = task.output_notes().iter().any(|note| {
+            let OutputNoteKind::DeletedInput(version) = &note.kind else { return false };
+            let is_source = self.written.get(&note.path).is_none_or(|file| !file.was_created);
+            is_source && !version.content.is_some_and(CommittedContent::is_directory)
+        });
+        for (CommittedFile { path, content, prefix_len }, attributes) in files_with_attributes(task) {
             if *content == CommittedContent::Directory {
                 self.written_dirs.insert(path.clone());
             }
@@ -194,11 +218,14 @@ impl Record {
             if !run.shared_inputs.is_empty() {
                 run.outputs.entry(path.clone()).or_default().push(short_hash(blob));
             }
-            let part = SignaturePart::File(path.to_vec());
+            let task_path = path.task_path(*prefix_len as usize);
+            let part = SignaturePart::File(task_path.to_vec());
             let was_input = own_inputs.binary_search_by(|(other, _)| other.cmp(&part)).is_ok()
-                || run.shared_inputs.values().any(|inputs| inputs.get(path).is_some());
+                || run.shared_inputs.values().any(|inputs| inputs.get(&task_path).is_some());
             let file = self.written.entry(path.clone()).or_default();
-            file.was_created |= !was_input;
+            // A file that has the user's edit in it is the user's from now on.
+            let has_edit = edited_paths.remove(path) && was_input;
+            file.was_created = (file.was_created || !was_input) && !has_edit && !has_moved_source;
             if file.versions.first().is_none_or(|newest| newest.recorded_at_ms <= recorded_at_ms) {
                 task.job_name().clone_into(&mut file.job);
                 file.is_declared = batch.history.job(task.task.job).is_some_and(|job| !job.outputs.is_empty());

@@ -1,7 +1,7 @@
 //! The directory of records: one file for each batch file.
 //!
-//! A file consists of [`MAGIC`] and two sections, each with its length and CRC-32: the [`ProjectIdentity`] and the
-//! [`Record`]. It is replaced atomically, under a lock that all records share.
+//! A file consists of [`MAGIC`] and three sections, each with its length and CRC-32: the [`ProjectIdentity`], the
+//! [`Record`], and the directories that tasks have created. It is replaced atomically, under a lock that all records share.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -30,8 +30,10 @@ use crate::files::contents::content_at;
 use crate::files::digest::FileDigest;
 use crate::snapshot::SharedInputs;
 
-/// Starts a record in format 1.
-const MAGIC: &[u8; 8] = b"TITANRC1";
+/// Starts a record in format 2.
+const MAGIC: &[u8; 8] = b"TITANRC2";
+/// Starts a record in format 1, which lacks the last section.
+const MAGIC_1: &[u8; 8] = b"TITANRC1";
 /// Above this size, a record forgets its oldest results.
 pub const MAX_RECORD_BYTES: usize = 256 << 20;
 /// A batch with a longer journal is not recorded, because that takes several times as much memory.
@@ -321,6 +323,7 @@ impl RecordStore {
             }
             is_trimmed = true;
         };
+        let created_dirs = codec::encode_large(&record.created_dirs).map_err(io::Error::other)?;
         drop(record);
         if is_trimmed {
             self.warnings.push(format!(
@@ -330,7 +333,7 @@ impl RecordStore {
             ));
         }
         let mut bytes = MAGIC.to_vec();
-        for section in [codec::encode_large(identity).map_err(io::Error::other)?, body] {
+        for section in [codec::encode_large(identity).map_err(io::Error::other)?, body, created_dirs] {
             bytes.extend((section.len() as u32).to_le_bytes());
             bytes.extend(crc32fast::hash(&section).to_le_bytes());
             bytes.extend(section);
@@ -342,20 +345,26 @@ impl RecordStore {
 }
 
 fn read_identity(path: &Path) -> io::Result<ProjectIdentity> {
-    read_section(&mut open(path)?)
+    read_section(&mut open(path)?.0)
 }
 
 fn read_file(path: &Path) -> io::Result<(ProjectIdentity, Record)> {
-    let mut file = open(path)?;
-    Ok((read_section(&mut file)?, read_section(&mut file)?))
+    let (mut file, magic) = open(path)?;
+    let (identity, mut record): (_, Record) = (read_section(&mut file)?, read_section(&mut file)?);
+    if magic != *MAGIC_1 {
+        record.created_dirs = read_section(&mut file)?;
+    }
+    Ok((identity, record))
 }
 
-fn open(path: &Path) -> io::Result<impl Read + use<>> {
+/// Returns the file after its first bytes, and those bytes.
+fn open(path: &Path) -> io::Result<(impl Read + use<>, [u8; 8])> {
     let mut file = BufReader::new(File::open(path)?);
-    if read_array(&mut file)? != *MAGIC {
+    let magic = read_array(&mut file)?;
+    if magic != *MAGIC && magic != *MAGIC_1 {
         return Err(io::Error::new(io::ErrorKind::InvalidData, "unknown format"));
     }
-    Ok(file)
+    Ok((file, magic))
 }
 
 fn read_section<T: DeserializeOwned>(file: &mut impl Read) -> io::Result<T> {

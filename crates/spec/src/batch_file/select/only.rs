@@ -9,15 +9,15 @@ use std::sync::Arc;
 use titan_config::templates::shell::words::named_paths;
 use titan_config::text::{pluralize, printable};
 use titan_manager::JobDependency;
-use titan_manager::journal::{CommittedContent, JournaledRows};
-use titan_proto::files::{LocalPath, LocalPattern};
+use titan_manager::journal::{CommittedContent, CommittedFile, JournaledRows};
+use titan_proto::files::{BlobId, LocalPath, LocalPattern, PatternSet};
 use titan_proto::id::{JobId, TaskId};
 
-use super::{LastRuns, SelectError, find_job, with_dependencies};
+use super::{JobHistory, SelectError, find_job, with_dependencies};
 use crate::batch::job::expand_command;
 use crate::batch::{EarlierOutputs, Workdir};
 use crate::batch::{InputSpec, Job, JobValues, PathTemplate, Read, TaskArray};
-use crate::batch_file::last_run::LastRun;
+use crate::batch_file::last_run::{self, LastRun};
 use crate::batch_file::validate::reorder;
 use crate::batch_file::{BatchFile, JobEntry};
 use crate::glob::{FileTree, LocalFiles};
@@ -29,11 +29,15 @@ struct Selector<'a> {
     order: TaskOrder,
     /// The task numbers of each selected job, as the user typed them. Empty for a whole job.
     selected: BTreeMap<JobId, Vec<&'a str>>,
-    last_runs: LastRuns<'a>,
+    history: &'a dyn JobHistory,
 }
 
 /// Reduces `file` to the jobs and tasks that `selectors` name (`JOB` or `JOB:N`), plus the services that they need.
-pub fn only<'a>(file: BatchFile, selectors: &'a [String], last_runs: LastRuns<'a>) -> Result<BatchFile, SelectError> {
+pub fn only<'a>(
+    file: BatchFile,
+    selectors: &'a [String],
+    history: &'a dyn JobHistory,
+) -> Result<BatchFile, SelectError> {
     let mut selected: BTreeMap<JobId, Vec<&str>> = BTreeMap::new();
     let mut whole_jobs = Vec::new();
     for selector in selectors {
@@ -45,7 +49,7 @@ pub fn only<'a>(file: BatchFile, selectors: &'a [String], last_runs: LastRuns<'a
     selected.extend(whole_jobs.into_iter().map(|job| (job, Vec::new())));
     // Only rows matter here, so the number of tasks per row is irrelevant and set to 1.
     let order = TaskOrder::new(file.entries.iter().map(|entry| (&entry.job, 1)), &JournaledRows::default());
-    Selector { file, order, selected, last_runs }.select()
+    Selector { file, order, selected, history }.select()
 }
 
 impl Selector<'_> {
@@ -70,39 +74,53 @@ impl Selector<'_> {
         Ok(self.file)
     }
 
-    /// Adds what the predecessors of `job` that do not run have left out, and written, when they last ran.
+    /// Returns what the tasks that do not run have written and left out, unless they would run after `job`.
     fn earlier_outputs(&self, job: JobId) -> EarlierOutputs {
-        let mut created_patterns = self.entry(job).job.derived.earlier_outputs.omitted_patterns.clone();
         let mut outputs = EarlierOutputs::default();
-        let ancestors = self.order.ancestors(job).keys();
-        let has_optional_outputs = |job: &JobId| self.entry(*job).job.outputs.iter().any(|output| output.is_optional);
-        if created_patterns.is_empty() && !ancestors.clone().any(has_optional_outputs) {
-            return outputs;
-        }
-        for upstream in ancestors.filter(|upstream| !self.is_whole(**upstream)) {
-            let entry = self.entry(*upstream);
-            let Some(mut run) = (self.last_runs)(&entry.job) else {
-                // Without a complete run, the job's current outputs cannot be distinguished from older ones.
-                if entry.job.has_output_files() {
-                    created_patterns.clear();
-                }
+        for (other, entry) in (0..).map(JobId).zip(&self.file.entries) {
+            if other == job || self.is_whole(other) || self.order.ancestors(other).contains_key(&job) {
                 continue;
-            };
-            if self.selected.contains_key(upstream) {
-                for index in 0..entry.array().count() as u32 {
-                    run.outputs_by_row.remove(&entry.task_values_and_number(index).0);
-                }
             }
-            for file in run.outputs_by_row.into_values().flatten() {
+            let hides_omissions = self.order.ancestors(job).contains_key(&other) && !entry.job.accumulates;
+            for file in self.current_outputs(other) {
                 if file.content != CommittedContent::Omitted {
                     outputs.written_paths.insert(file.path);
-                } else if !entry.job.accumulates {
+                } else if hides_omissions {
                     outputs.omitted_patterns.insert(file.path.to_vec());
                 }
             }
         }
-        outputs.omitted_patterns.append(&mut created_patterns);
         outputs
+    }
+
+    /// Returns the files that a whole run would get from those tasks of a job that do not run.
+    fn current_outputs(&self, id: JobId) -> Vec<CommittedFile> {
+        let entry = self.entry(id);
+        let job = &entry.job;
+        let mut files = Vec::new();
+        let last_run = self.history.last_run(job);
+        // Without a complete run, the job's current outputs cannot be distinguished from older ones.
+        if last_run.is_none() || job.accumulates {
+            let to_file =
+                |path| CommittedFile { path, prefix_len: 0, content: CommittedContent::File(BlobId::default()) };
+            files.extend(self.history.written_paths(job).into_iter().map(to_file));
+        }
+        if let Some(mut run) = last_run {
+            if self.selected.contains_key(&id) {
+                for index in 0..entry.array().count() as u32 {
+                    run.outputs_by_row.remove(&entry.task_values_and_number(index).0);
+                }
+            }
+            files.extend(run.outputs_by_row.into_values().flatten());
+        }
+        // A row may have been removed since.
+        if !job.accumulates && !job.outputs.is_empty() && !job.values.is_deferred() {
+            let declared: PatternSet = job.previewed_outputs().map(|output| output.local_pattern()).collect();
+            let is_selected = self.selected.contains_key(&id);
+            files
+                .retain(|file| is_selected || file.content == CommittedContent::Omitted || declared.covers(&file.path));
+        }
+        files
     }
 
     fn entry(&self, job: JobId) -> &JobEntry {
@@ -147,7 +165,7 @@ impl Selector<'_> {
         if !self.stays_deferred(job) {
             self.read_rows_now(job, job)?;
         }
-        let last_run = |job: JobId| (self.last_runs)(&self.entry(job).job).unwrap_or_default();
+        let last_run = |job: JobId| self.history.last_run(&self.entry(job).job).unwrap_or_default();
         let runs: BTreeMap<JobId, LastRun> = upstream_jobs.iter().map(|job| (*job, last_run(*job))).collect();
         let outputs_of = |task: TaskId| {
             let entry = self.entry(task.job);
@@ -158,7 +176,13 @@ impl Selector<'_> {
         };
         let tasks_of = |job: JobId| (0..self.entry(job).array().count() as u32).map(move |index| TaskId { job, index });
         let mut inputs: Vec<InputSpec> =
-            entire_jobs.into_iter().flat_map(tasks_of).flat_map(outputs_of).map(InputSpec::Path).collect();
+            entire_jobs.iter().copied().flat_map(tasks_of).flat_map(outputs_of).map(InputSpec::Path).collect();
+        // A copy of the project lacks the ignored files among the outputs that a predecessor has not declared.
+        for upstream in entire_jobs.into_iter().filter(|upstream| self.entry(*upstream).job.has_undeclared_outputs()) {
+            let mut files = self.current_outputs(upstream);
+            files.retain(|file| file.content.blob().is_some() && self.file.base_dir.join(&file.path).is_file());
+            inputs.extend(files.iter().map(|file| InputSpec::Path(last_run::to_template(file))));
+        }
         let Job { inputs: declared_inputs, dependencies, .. } = &self.entry(job).job;
         for input in declared_inputs {
             let InputSpec::PartnerOutputs { dependency_index } = *input else { continue };
@@ -191,14 +215,16 @@ impl Selector<'_> {
         if is_selected_with_producer || joined_jobs.any(|dependency| self.stays_deferred(dependency.job)) {
             return Err(SelectError::PartialProducer { job: job.name.clone() });
         }
-        let runs: BTreeMap<JobId, Option<LastRun>> =
-            producers.into_iter().map(|producer| (producer, (self.last_runs)(&self.entry(producer).job))).collect();
+        let runs: BTreeMap<JobId, Option<LastRun>> = producers
+            .into_iter()
+            .map(|producer| (producer, self.history.last_run(&self.entry(producer).job)))
+            .collect();
         let is_absent = |(producer, run): &(&JobId, &Option<LastRun>)| {
             self.order.is_temporary(**producer) && run.as_ref().is_none_or(|run| !run.absent_paths.is_empty())
         };
         let rows = if let Some((producer, _)) = runs.iter().find(is_absent) {
             // The last run of a job that does not run again has its rows.
-            let last_run = if self.selected.contains_key(&id) { None } else { (self.last_runs)(job) };
+            let last_run = if self.selected.contains_key(&id) { None } else { self.history.last_run(job) };
             last_run.ok_or_else(|| self.absence_error(selected_job, *producer))?.outputs_by_row.into_keys().collect()
         } else {
             let tree_of = |producer| -> Box<dyn FileTree> {
@@ -285,7 +311,7 @@ impl Selector<'_> {
             let Some(consumers) = &job.derived.temporary_for else { continue };
             let may_read_all =
                 !consumer.has_files() && self.order.upstream_jobs(id).any(|(_, upstream)| upstream == *producer);
-            let misses_files = match (self.last_runs)(job) {
+            let misses_files = match self.history.last_run(job) {
                 Some(run) if run.absent_paths.is_empty() => false,
                 Some(run) => may_read_all || reads_any(self.entry(id), &run.absent_paths),
                 None => consumers.contains(&consumer.name),
