@@ -10,6 +10,7 @@ use titan_config::Error;
 use titan_config::text::{format_path_list, pluralize, printable};
 use titan_config::units::human_size;
 use titan_project::files::SharedVersionIndex;
+use titan_project::files::listing::mtime_ns;
 use titan_project::report::{FileWarning, OutputConflict, OutputReport, ResultError};
 use titan_spec::batch::{Batch, BatchKind};
 use titan_spec::order::TaskOrder;
@@ -120,17 +121,21 @@ impl FileSummary {
         let stat = |root: &Path, path: &[u8]| root.join(path_from_bytes(path)).symlink_metadata();
         // The original path is relative to the project, or to `/` for a file outside the project.
         let exists_locally = |path: &Vec<u8>| [&batch.root, Path::new("/")].iter().any(|root| stat(root, path).is_ok());
-        let is_old_output = |path: &Vec<u8>| {
-            [&path[..], &[b"/", &path[..]].concat()].iter().any(|path| batch.old_outputs().get(path).is_some())
-        };
-        backup_paths.retain(|path| stat(&backup_dir, path).is_ok_and(|metadata| !metadata.is_dir()));
-        let (mut removed_old_outputs, other_paths): (Vec<_>, Vec<_>) =
-            backup_paths.into_iter().partition(is_old_output);
         let deleted_paths: BTreeSet<&[u8]> = report.deleted_paths.iter().map(|path| path.trim_prefix(b"/")).collect();
-        // That a run writes or deletes the same files as an earlier one is not worth a message.
-        removed_old_outputs.retain(|path| !exists_locally(path) && !deleted_paths.contains(&path[..]));
-        let is_replaced = |path: &Vec<u8>| exists_locally(path) && !deleted_paths.contains(&path[..]);
-        let (replaced_paths, removed_files): (Vec<_>, _) = other_paths.into_iter().partition(is_replaced);
+        let (mut replaced_paths, mut removed_files, mut removed_old_outputs) = (Vec::new(), Vec::new(), Vec::new());
+        for path in backup_paths {
+            let Some(backup) = stat(&backup_dir, &path).ok().filter(|metadata| !metadata.is_dir()) else { continue };
+            let old_output =
+                batch.old_outputs().get(&path).or_else(|| batch.old_outputs().get(&[b"/", &path[..]].concat()));
+            let is_old_output = old_output.is_some_and(|old| old.has_mtime(mtime_ns(&backup)));
+            match (deleted_paths.contains(&path[..]), exists_locally(&path), is_old_output) {
+                (true, _, _) | (false, false, false) => removed_files.push(path),
+                (false, false, true) => removed_old_outputs.push(path),
+                (false, true, false) => replaced_paths.push(path),
+                // That a run replaces the outputs of an earlier one is not worth a message.
+                (false, true, true) => {}
+            }
+        }
         let edited_paths: BTreeSet<&[u8]> =
             batch.edited_outputs().iter().map(|edit| edit.path.trim_prefix(b"/")).collect();
         let (replaced_edits, replaced_paths) =

@@ -74,10 +74,10 @@ impl Committer {
         for (path, task, received) in &deletions {
             let resolved_path = resolve_path(&self.project.root, path);
             let Ok(metadata) = resolved_path.symlink_metadata() else { continue };
-            // The user may have restored the file after an earlier run of this batch.
+            // The user may have restored the file after an earlier run of this batch, unless a task did.
             let was_removed = !metadata.is_dir()
                 && self.backups.backup_path(path, &resolved_path)?.symlink_metadata().is_ok()
-                && versions.writers(path).all(|writer| writer == *task);
+                && !versions.has_version_of_another_task(*task, path);
             if !was_removed
                 && !versions.is_written_after_deletion(*task, path)
                 && self.is_received_version(path, &metadata, *received)

@@ -140,7 +140,7 @@ pub(crate) fn file_attributes(metadata: &Metadata) -> FileAttributes {
 }
 
 /// Returns the modification time in nanoseconds since the Unix epoch.
-pub(crate) fn mtime_ns(metadata: &Metadata) -> i64 {
+pub fn mtime_ns(metadata: &Metadata) -> i64 {
     to_nanos(metadata.mtime(), metadata.mtime_nsec())
 }
 

@@ -341,6 +341,10 @@ impl VersionIndex {
         versions.filter(|(_, version)| !version.content.is_unchanged()).map(|(task, _)| task)
     }
 
+    pub(crate) fn has_version_of_another_task(&self, task: TaskId, path: &LocalPath) -> bool {
+        self.versions_in_range(path, &(MIN_TASK_ID..=MAX_TASK_ID)).any(|(other, _)| other != task)
+    }
+
     /// Returns `true` if a predecessor of `task` has a version of `path`, or of a file inside it.
     pub(crate) fn has_predecessor_version_in(&self, task: TaskId, path: &LocalPath) -> bool {
         let has_version = |path: &LocalPath| {
