@@ -111,10 +111,8 @@ impl InputSnapshot {
             for snapshot_entry in
                 set.entries.iter().filter(|snapshot_entry| snapshot_entry.kind != SnapshotEntryKind::ImpliedDirectory)
             {
-                if current_files
-                    .remove(&snapshot_entry.task_path)
-                    .is_some_and(|file| is_unchanged(snapshot_entry, &file))
-                {
+                let current_file = current_files.remove(&snapshot_entry.task_path);
+                if current_file.as_ref().is_some_and(|file| is_unchanged(snapshot_entry, file)) {
                     continue;
                 }
                 if matches!(
@@ -123,7 +121,9 @@ impl InputSnapshot {
                 ) {
                     changes.unrecoverable_paths.insert(snapshot_entry.task_path.local_path().to_vec());
                 }
-                if !output_paths.contains(&snapshot_entry.task_path) {
+                // A deletion explains that the file is missing, but not that it has other contents.
+                let is_written = output_paths.get(&snapshot_entry.task_path);
+                if !is_written.is_some_and(|is_written| *is_written || current_file.is_none()) {
                     changes.modified_paths.insert(snapshot_entry.task_path.local_path().to_vec());
                 }
             }
@@ -132,7 +132,7 @@ impl InputSnapshot {
                 file.kind != InputFileKind::Directory
                     || file.local_path.read_dir().is_ok_and(|mut entries| entries.next().is_none())
             });
-            let added_paths = current_files.keys().filter(|task_path| !output_paths.contains(*task_path));
+            let added_paths = current_files.keys().filter(|task_path| !output_paths.contains_key(*task_path));
             changes.added_paths.extend(added_paths.map(|task_path| task_path.local_path().to_vec()));
         }
         changes.unrecoverable_paths.retain(|path| changes.modified_paths.contains(path));
@@ -160,14 +160,15 @@ fn is_unchanged(snapshot_entry: &SnapshotEntry, current_file: &InputFile) -> boo
     }
 }
 
-/// Returns the paths at which the batch's tasks have committed outputs, or have deleted files.
-fn committed_output_paths(recovered: &RecoveredState) -> BTreeSet<TaskPath> {
-    recovered
-        .committed_files()
-        .flat_map(|(_, files)| files)
-        .filter(|file| file.content != CommittedContent::Omitted)
-        .map(|file| file.path.task_path(file.prefix_len as usize))
-        .collect()
+/// Returns the paths that the batch's tasks have changed, each with whether a task has written it rather than deleted it.
+fn committed_output_paths(recovered: &RecoveredState) -> BTreeMap<TaskPath, bool> {
+    let mut paths = BTreeMap::new();
+    for file in recovered.committed_files().flat_map(|(_, files)| files) {
+        if file.content != CommittedContent::Omitted {
+            *paths.entry(file.path.task_path(file.prefix_len as usize)).or_default() |= file.content.exists();
+        }
+    }
+    paths
 }
 
 /// Returns the per-task inputs that were modified after the batch started. Unlike the inputs that all tasks share, they
@@ -195,7 +196,9 @@ pub fn modified_task_inputs(batch: &Batch, recovered: &RecoveredState) -> BTreeS
         |file: &InputFile| matches!(file.kind, InputFileKind::File { stamp } if stamp.ctime_ns > started_ns);
     // A start time of 0 means that the batch has never started.
     files
-        .filter(|file| recovered.started_at_ms > 0 && is_modified(file) && !output_paths.contains(&file.task_path[..]))
+        .filter(|file| {
+            recovered.started_at_ms > 0 && is_modified(file) && !output_paths.contains_key(&file.task_path[..])
+        })
         .map(|file| file.task_path.into())
         .collect()
 }
