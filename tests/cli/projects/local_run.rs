@@ -165,3 +165,13 @@ fn first_value_must_not_name_files_that_the_task_lacks() {
         }
     }
 }
+
+#[test]
+fn synced_symlink_to_an_ignored_file_is_an_error() {
+    let env = project("echo 1 > data; echo data > .gitignore; ln -s data link");
+    let run = |options: &str| env.run_sh(&format!("$titan map --sync {options} -n0 -s 'cat link; true' ::: 1"));
+    run("").assert_exit_code(2).assert_stderr_contains("'link' is a symlink to 'data', which --sync leaves out");
+    for (options, expected) in [("--base link", "1\n"), ("--base data", "1\n"), ("--exclude link", "")] {
+        assert_eq!(run(options).assert_exit_code(0).stdout_text(), expected, "{options}");
+    }
+}

@@ -8,7 +8,7 @@ use titan_project::commit::{Committer, ProjectContext};
 use titan_project::files::SharedVersionIndex;
 use titan_proto::id::JobId;
 use titan_spec::batch::job::OutputTarget;
-use titan_spec::batch::{OldOutputs, RunSpec};
+use titan_spec::batch::{BatchKind, RunSpec};
 use titan_spec::order::TaskOrder;
 use titan_store::detached::DetachRecord;
 
@@ -48,9 +48,10 @@ impl PreparedBatch<'_> {
         let is_detached_download = started_at_ms.is_some() && DetachRecord::read(self.directory.path()).is_some();
         // A job that collects results across runs needs them to stay.
         let has_accumulating_reader = self.batch.jobs.iter().any(|job| job.accumulates && !job.dependencies.is_empty());
-        let keeps_old_outputs = has_accumulating_reader || started_at_ms.is_none();
+        let has_record = matches!(self.batch.kind, BatchKind::File(_)) && !self.batch.settings.keeps_old_files;
         ProjectContext {
-            old_outputs: if keeps_old_outputs { OldOutputs::default() } else { self.batch.old_outputs().clone() },
+            old_outputs: (has_record && started_at_ms.is_some()).then(|| self.batch.old_outputs().clone()),
+            accumulates: has_accumulating_reader,
             jobs_with_immediate_deletions: self.batch.jobs_with_immediate_deletions(),
             root: self.batch.root.clone(),
             batch_started_ms: started_at_ms,

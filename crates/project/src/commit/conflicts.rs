@@ -337,14 +337,16 @@ impl<'a> ConflictResolver<'a> {
         if may_conflict && file.content.is_unchanged() {
             return CommitDecision::Discard;
         }
-        // Fast path: a declared output can usually replace an old file without hashing it. The exception is an old file
-        // whose timestamps may not show an edit. That file is backed up if it differs from the output.
+        // Fast path: a declared output can usually replace an old file without hashing it. The exceptions are the user's
+        // file, to which a script may have meant to append, and a file whose timestamps may not show an edit. They are
+        // backed up if they differ from the output.
         if !may_conflict && metadata.is_file() && file.declaration != OutputDeclaration::Undeclared {
-            let may_have_hidden_edit = !was_input
+            let may_hold_user_data = !was_input
                 && metadata.len() > 0
-                && timestamps::can_miss_writes(&file.destination)
+                && (self.committer.project.is_users_file(&file.local_path)
+                    || timestamps::can_miss_writes(&file.destination))
                 && content_at(&file.destination).ok() != Some(file.content);
-            return move_decision(describe_replaced_file(None, may_have_hidden_edit), None);
+            return move_decision(describe_replaced_file(None, may_hold_user_data), None);
         }
         let existing_file = self.inspect_existing_file(&file.local_path, &file.destination, metadata);
         let existing_is_symlink = existing_file.metadata.is_symlink();

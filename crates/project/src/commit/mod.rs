@@ -95,8 +95,10 @@ pub struct ProjectContext {
     pub is_detached_download: bool,
     /// The hashes of the outputs that the user had edited before the batch started, by local path.
     pub edited_outputs: BTreeMap<LocalPath, BlobId>,
-    /// The old outputs that leave a directory when their job writes it again.
-    pub old_outputs: OldOutputs,
+    /// `None` if the batch has no record that distinguishes the outputs of earlier runs from the user's files.
+    pub old_outputs: Option<OldOutputs>,
+    /// Whether old outputs stay in a directory that their job writes again.
+    pub accumulates: bool,
     pub jobs_with_immediate_deletions: BTreeSet<JobId>,
 }
 
@@ -105,6 +107,11 @@ impl ProjectContext {
     /// which only successors read.
     fn is_on_host(&self) -> bool {
         self.batch_started_ms.is_none()
+    }
+
+    /// Returns `true` if it is known that no earlier run has created the local file at `path`.
+    fn is_users_file(&self, path: &LocalPath) -> bool {
+        self.old_outputs.as_ref().is_some_and(|old_outputs| old_outputs.get(path).is_none())
     }
 
     fn has_jobs_with_successors(&self) -> bool {

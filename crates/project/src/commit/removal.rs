@@ -12,7 +12,7 @@ use titan_proto::files::LocalPath;
 use titan_proto::id::TaskId;
 
 use super::backup::ReplacedFile;
-use super::{CommitOutcome, Committer};
+use super::{CommitOutcome, Committer, ProjectContext};
 use crate::files::TaskFiles;
 use crate::files::contents::is_version;
 use crate::files::listing::{FileStamp, mtime_ns};
@@ -20,10 +20,12 @@ use crate::files::listing::{FileStamp, mtime_ns};
 impl Committer {
     /// Removes what the task's job has left in an output directory in an earlier run, and has not written again.
     pub fn remove_old_contents(&self, task: TaskId, files: &TaskFiles, outcome: &CommitOutcome) -> io::Result<()> {
-        let root = &self.project.root;
+        let ProjectContext { root, old_outputs: Some(old_outputs), accumulates: false, .. } = &self.project else {
+            return Ok(());
+        };
         let mut removals = Vec::new();
         for output in files.declared_outputs().iter().filter(|output| !output.pattern.is_glob) {
-            for old in self.project.old_outputs.below(&output.declared_path()) {
+            for old in old_outputs.below(&output.declared_path()) {
                 // A job that the batch lacks has probably been renamed to this one.
                 let is_own = old.writer.is_none_or(|job| job == task.job) && old.updater.is_none();
                 let metadata = resolve_path(root, &old.path).symlink_metadata();

@@ -64,6 +64,11 @@ pub enum InputError {
         "input '{link}' is a symlink to '{target}', which is outside the uploaded files; to send its target, declare the symlink by name or with a glob"
     )]
     UnsentTarget { link: String, target: String },
+    #[error(
+        "'{link}' is a symlink to '{target}', which --sync leaves out; name the link with --base to send its target, or \
+         with --exclude (in a batch file: shared_inputs or exclude)"
+    )]
+    IgnoredTarget { link: String, target: String },
     #[error("input '{}' changed during the upload", printable_path(path_to_bytes(.0)))]
     ChangedDuringUpload(PathBuf),
     #[error(transparent)]

@@ -108,6 +108,11 @@ pub(crate) fn list_shared_files(
     let emptied_dirs = emptied_dirs::remove_or_list(&mut files, &unsent_paths);
     let files: Vec<InputFile> = files.into_values().collect();
     links::require_targets(&declared_links, &files, may_be_produced)?;
+    let internal_files = files.iter().filter(|file| !file.is_external_symlink());
+    links::require_targets(internal_files, &files, may_be_produced).map_err(|error| match error {
+        InputError::UnsentTarget { link, target } => InputError::IgnoredTarget { link, target },
+        error => error,
+    })?;
     Ok(SharedFiles { files, unsent_paths, unnamed_paths, emptied_dirs, git_error })
 }
 

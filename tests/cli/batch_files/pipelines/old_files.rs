@@ -223,3 +223,19 @@ fn files_that_leave_an_output_directory_are_named() {
     run(&env, "");
     run(&env, "--set n=1").assert_stderr_contains("(accumulate = true keeps them): d/2\n");
 }
+
+#[test]
+fn users_file_is_backed_up_once_when_a_declared_output_replaces_it() {
+    let jobs = [
+        "name = 'log' | inputs = ['append.sh'] | outputs = ['log'] | shell = 'sh append.sh {n}'",
+        "name = 'other' | after = ['log'] | sync = true | shell = 'true'",
+    ];
+    for mode in ALL_MODES {
+        let env = with_host(project(TWO_ROWS, &jobs));
+        env.write("append.sh", "echo $1 >> log");
+        env.write("log", "mine\n");
+        run(&env, mode).assert_stderr_contains("not sent to them: log\n");
+        assert_eq!(sh(&env, "cat ~/.local/state/titan/batches/*/replaced/log").stdout_text(), "mine\n");
+        run(&env, &format!("{mode} --set n=3")).assert_stderr_excludes("not sent");
+    }
+}

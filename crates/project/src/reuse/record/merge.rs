@@ -203,6 +203,8 @@ impl Record {
         let created_dirs = task.output_notes().iter().filter(|note| note.kind == OutputNoteKind::CreatedDirectory);
         self.created_dirs.extend(created_dirs.map(|note| note.path.clone()));
         let own_inputs = task.signature().map_or(&[][..], |signature| &signature.parts.parts);
+        let may_have_received =
+            |set: &BlobId| task.signature().is_none_or(|signature| signature.shared_inputs == Some(*set));
         // After `mv` or `gzip`, the task's files are the only copy of the user's data.
         let has_moved_source = task.output_notes().iter().any(|note| {
             let OutputNoteKind::DeletedInput(version) = &note.kind else { return false };
@@ -221,7 +223,10 @@ impl Record {
             let task_path = path.task_path(*prefix_len as usize);
             let part = SignaturePart::File(task_path.to_vec());
             let was_input = own_inputs.binary_search_by(|(other, _)| other.cmp(&part)).is_ok()
-                || run.shared_inputs.values().any(|inputs| inputs.get(&task_path).is_some());
+                || run
+                    .shared_inputs
+                    .iter()
+                    .any(|(set, inputs)| may_have_received(set) && inputs.get(&task_path).is_some());
             let file = self.written.entry(path.clone()).or_default();
             // A file that has the user's edit in it is the user's from now on.
             let has_edit = edited_paths.remove(path) && was_input;
