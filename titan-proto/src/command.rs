@@ -192,6 +192,10 @@ pub struct CommandTask {
     pub updated_outputs: Vec<u32>,
     /// The shared symlinks that point outside the task directory, and whose targets the host need not have.
     pub dangling_links: Vec<Vec<u8>>,
+    /// The variables that the task's script reads, and that are set on the user's machine. The task fails without them.
+    pub required_variables: Vec<String>,
+    /// The outputs that are sent, as far as they exist, if the task fails.
+    pub failure_outputs: Vec<OutputPattern>,
 }
 
 /// Exit status and resource usage of a terminated process.

@@ -35,6 +35,8 @@ pub enum FailureKind {
     UndeclaredServiceState,
     /// The task failed in the batch that this one continues.
     Inherited,
+    /// The task's script reads a variable that is set on the user's machine, but not on its host.
+    UnsetVariable,
 }
 
 /// Identifies the failures whose reasons differ only in the names of files and tasks. It is valid within one process.

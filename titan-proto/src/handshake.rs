@@ -84,6 +84,11 @@ pub struct HostEnvironment {
 }
 
 impl HostEnvironment {
+    /// Returns the substitute locale and the missing ones, which are separated by spaces.
+    pub fn missing_locales(&self) -> Option<(&str, &str)> {
+        self.locale_fallback.as_ref()?.split_once(' ')
+    }
+
     /// Formats the fields that are set as `key=value` lines.
     pub fn to_lines(&self) -> String {
         let delay_line = self.logout_kill_delay.map(|delay| format!("logout_ms={}\n", delay.as_millis()));

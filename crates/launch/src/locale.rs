@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use titan_agent::serve::host_environment;
 use titan_config::cluster::{Cluster, ConnectionMethod};
+use titan_proto::handshake::HostEnvironment;
 
 /// The variable that overrides all other locale variables.
 const LC_ALL: &str = "LC_ALL";
@@ -12,6 +13,12 @@ const LC_ALL: &str = "LC_ALL";
 /// locale.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct TaskLocale(BTreeMap<String, String>);
+
+impl From<BTreeMap<String, String>> for TaskLocale {
+    fn from(variables: BTreeMap<String, String>) -> Self {
+        Self(variables)
+    }
+}
 
 impl TaskLocale {
     /// Returns the user's locale, or `None` if all hosts are local and therefore inherit it.
@@ -37,6 +44,36 @@ impl TaskLocale {
         let lines = std::env::var(host_environment::LOCALE_VARIABLE).ok()?;
         let variables = lines.lines().filter_map(|line| line.split_once('='));
         Some(Self(variables.map(|(name, value)| (name.into(), value.into())).collect()))
+    }
+
+    pub fn variables(&self) -> &BTreeMap<String, String> {
+        &self.0
+    }
+
+    /// Returns the locale that the agent of a host provides when it is asked for this one.
+    #[must_use]
+    pub fn as_provided_by(&self, host: &HostEnvironment) -> Self {
+        let mut provided = self.clone();
+        if let Some((substitute, missing)) = host.missing_locales() {
+            for value in provided.0.values_mut().filter(|value| missing.split(' ').any(|name| name == *value)) {
+                substitute.clone_into(value);
+            }
+        }
+        provided
+    }
+
+    /// Returns the two values of the first variable that differs, unless `is_overridden` selects it or `LC_ALL`.
+    pub fn find_difference(&self, other: &Self, is_overridden: &dyn Fn(&str) -> bool) -> Option<(String, String)> {
+        if is_overridden(LC_ALL) {
+            return None;
+        }
+        // `UTF-8` is the name of `C.UTF-8` on macOS.
+        let value_in = |locale: &Self, name: &str| match locale.0.get(name).map_or("C", String::as_str) {
+            "UTF-8" => "C.UTF-8".to_owned(),
+            value => value.to_owned(),
+        };
+        let names = self.0.keys().chain(other.0.keys()).filter(|name| !is_overridden(name));
+        names.map(|name| (value_in(self, name), value_in(other, name))).find(|(own, other)| own != other)
     }
 
     /// Encodes the locale for an agent as `NAME=VALUE` lines. Locale variables in `host_env` take precedence.

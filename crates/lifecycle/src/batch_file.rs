@@ -1,9 +1,9 @@
 //! Builds a batch from a batch file.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::ffi::{OsStr, OsString};
+use std::ffi::OsStr;
 use std::fs;
-use std::os::unix::ffi::{OsStrExt, OsStringExt};
+use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
 use titan_config::Error;
@@ -13,7 +13,7 @@ use titan_project::reuse::record::Record;
 use titan_proto::files::{BlobId, LocalPath, LocalPattern};
 use titan_proto::id::JobId;
 use titan_spec::batch::file_query::FileQueryKind;
-use titan_spec::batch::job::EnvVar;
+use titan_spec::batch::job::EnvArgument;
 use titan_spec::batch::{Batch, BatchFileInfo, BatchKind, Job, RunSpec};
 use titan_spec::batch_file::last_run::LastRun;
 use titan_spec::batch_file::select::{self, JobHistory, SelectError};
@@ -31,8 +31,6 @@ pub struct BatchFileRequest<'a> {
     pub display_path: &'a Path,
     pub selection: Selection<'a>,
     pub context: BatchFileContext,
-    /// Environment variables for all jobs and services, which override those in the file.
-    pub env: Vec<EnvVar>,
 }
 
 /// The jobs and tasks to run.
@@ -44,6 +42,10 @@ pub struct Selection<'a> {
     pub until: &'a [String],
     /// The jobs whose results are not reused.
     pub forced: &'a [String],
+    /// The ones whose existing outputs become their results, each as `JOB` or `JOB:N`. No other job runs.
+    pub accepted: &'a [String],
+    /// Whether to ignore `reuse = true` at the top of the file.
+    pub is_fresh: bool,
     /// Where the earlier runs of the other jobs are stored. See [`StartOptions::batch_dir`](crate::StartOptions).
     pub batch_dir: Option<&'a Path>,
     pub frontend: &'a dyn Frontend,
@@ -70,51 +72,61 @@ fn load_with(
 ) -> Result<(Batch, Vec<String>), LifecycleError> {
     let mut file = batch_file::read(request.path, context)?;
     let variables = request.context.variables.iter().map(|(name, value)| format!("--set={name}={value}"));
-    let env = request.env.iter().map(env_argument);
+    let env = context.env.iter().map(env_argument);
     let file_info = BatchFileInfo {
         arguments: variables.chain(env).collect(),
-        env_hash: hash_env(&request.env),
+        env_hash: hash_env(&context.env),
         ..file.info(request.path, request.display_path)
     };
     let root = fs::canonicalize(&file.base_dir)
         .map_err(|source| LifecycleError::BaseDirMissing { path: file.base_dir.clone(), source })?;
     let mut batch = Batch { name: file.name.clone(), kind: BatchKind::File(file_info), root, ..batch };
-    file = request.selection.apply(file, &mut batch).map_err(Error::from)?;
+    file = request.selection.apply(file, &mut batch)?;
     let mut jobs = Vec::new();
     let mut errors = ErrorCollector::default();
-    for JobEntry { mut job, spans, .. } in std::mem::take(&mut file.entries) {
+    for JobEntry { job, spans, .. } in std::mem::take(&mut file.entries) {
         // Build the kernel array only to validate the job while its location in the file is still known.
         if let RunSpec::KernelPerTask { .. } = &job.run
             && let Err(KernelJobError { key, error }) = KernelArray::new(&job)
         {
             errors.add(spans.value_span(key), error.problem, error.remedy.unwrap_or_default());
         }
-        job.env.retain(|variable| request.env.iter().all(|other| other.name != variable.name));
-        job.env.extend_from_slice(&request.env);
         jobs.push(job);
     }
-    Ok((Batch { jobs, ..batch }, file.into_result(errors)?.warnings))
+    batch.jobs = jobs;
+    batch.place_local_jobs();
+    Ok((batch, file.into_result(errors)?.warnings))
 }
 
 impl Selection<'_> {
     /// Reduces `file`, and notes in `batch` which jobs are left out.
-    fn apply(&self, mut file: BatchFile, batch: &mut Batch) -> Result<BatchFile, SelectError> {
+    fn apply(&self, mut file: BatchFile, batch: &mut Batch) -> Result<BatchFile, Error> {
+        let in_option = |option: &'static str| {
+            move |error: SelectError| Error::from(error).map_message(|message| format!("{option}: {message}"))
+        };
         let names_in = |file: &BatchFile| -> BTreeSet<String> {
             file.entries.iter().map(|entry| entry.job.name.clone()).collect()
         };
         let all_jobs = names_in(&file);
-        select::force(&mut file, self.forced)?;
-        if !self.only.is_empty() {
+        select::force(&mut file, self.forced).map_err(in_option("--force"))?;
+        select::accept(&mut file, self.accepted).map_err(in_option("--accept"))?;
+        let reuses_by_default = file.reuses_by_default && !self.is_fresh && self.only.is_empty();
+        batch.settings.reuse_results |= reuses_by_default || !self.forced.is_empty() || !self.accepted.is_empty();
+        let only = [self.only, self.accepted].concat();
+        if !only.is_empty() {
             let history = RecordedJobs { record: self.open_record(batch), root: &batch.root };
-            file = select::only(file, self.only, &history)?;
+            let option = if self.accepted.is_empty() { "--only" } else { "--accept" };
+            file = select::only(file, &only, &history).map_err(in_option(option))?;
         } else if !self.until.is_empty() {
-            file = select::until(file, self.until)?;
+            file = select::until(file, self.until).map_err(in_option("--until"))?;
         }
         let omitted_jobs = &all_jobs - &names_in(&file);
         if let Some(job) = self.forced.iter().find(|job| omitted_jobs.contains(*job)) {
-            return Err(SelectError::ForcedJobOmitted(job.clone()));
+            return Err(in_option("--force")(SelectError::ForcedJobOmitted(job.clone())));
         }
         if let BatchKind::File(info) = &mut batch.kind {
+            let only = self.only.iter().map(|selector| format!("--only={selector}"));
+            info.selection = only.chain(self.until.iter().map(|job| format!("--until={job}"))).collect();
             info.omitted_jobs = omitted_jobs.into_iter().collect();
         }
         Ok(file)
@@ -169,9 +181,10 @@ impl JobHistory for RecordedJobs<'_> {
 }
 
 /// Returns the argument that sets a variable. A value from the environment may be a password, so it is not spelled out.
-fn env_argument(EnvVar { name, value }: &EnvVar) -> String {
-    let (name, value) = (OsStr::from_bytes(name), OsString::from_vec(value.expand_text(&[], 1)));
-    if std::env::var_os(name).as_ref() == Some(&value) {
+fn env_argument(EnvArgument { name, value, is_literal }: &EnvArgument) -> String {
+    let has_placeholders = !is_literal && value.contains(&b'{');
+    let (name, value) = (OsStr::from_bytes(name), OsStr::from_bytes(value));
+    if !has_placeholders && std::env::var_os(name).is_some_and(|local_value| local_value == value) {
         format!("--env={}", name.display())
     } else {
         format!("--env={}={}", name.display(), value.display())
@@ -179,9 +192,8 @@ fn env_argument(EnvVar { name, value }: &EnvVar) -> String {
 }
 
 /// Hashes the values that tasks get, in whichever order the user has set them.
-fn hash_env(env: &[EnvVar]) -> Option<BlobId> {
-    let values: BTreeMap<&[u8], Vec<u8>> =
-        env.iter().map(|variable| (&variable.name[..], variable.value.expand_text(&[], 1))).collect();
-    let parts = values.iter().flat_map(|(name, value)| [*name, b"=", &value[..], b"\0"]);
+fn hash_env(env: &[EnvArgument]) -> Option<BlobId> {
+    let values: BTreeMap<&[u8], &[u8]> = env.iter().map(|variable| (&variable.name[..], &variable.value[..])).collect();
+    let parts = values.iter().flat_map(|(name, value)| [*name, b"=", value, b"\0"]);
     (!env.is_empty()).then(|| BlobId::of_parts(parts))
 }

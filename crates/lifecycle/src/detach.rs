@@ -9,14 +9,17 @@ use titan_config::{Error, ErrorKind};
 use titan_control::client::{BatchClient, PreparedHandover, ReplicaPlacement, can_run_detached};
 use titan_control::daemon_hosts::daemon_hosts;
 use titan_engine::runtime::block_on;
+use titan_engine::tasks::inputs::unfinished_jobs;
+use titan_manager::journal::RecoveredState;
+use titan_spec::batch::Batch;
 use titan_spec::batch_file::symlinks;
 use titan_store::detached::DetachRecord;
 use titan_store::end_marker::EndMarker;
-use titan_store::lock;
 use titan_store::mailbox::wait_for_cancel_during_handover;
 use titan_store::shutdown::ShutdownReceiver;
 use titan_store::specification::{LegacySpecification, reject_legacy};
 use titan_store::transfer_progress::HandoverUploadFile;
+use titan_store::{lock, view};
 
 use crate::error::{LifecycleError, LifecycleStep};
 use crate::frontend::{MessageLevel, Presenter};
@@ -41,6 +44,11 @@ impl<'a> BatchRun<'a> {
                     Error::usage("cannot detach the batch: all of its hosts depend on the local machine").into()
                 );
             }
+            let result = check_jobs_have_hosts(self.prepared.batch(), self.prepared.recovered());
+            if result.is_err() && matches!(self.mode, RunMode::New) {
+                self.prepared.directory().discard();
+            }
+            result?;
             self.set_up(/* is_detached */ true, presenter, &mut shutdown).await?;
             let Self { handle, mode, prepared, .. } = self;
             let cluster = &prepared.batch().cluster;
@@ -87,6 +95,12 @@ impl BatchHandle {
         }
         self.check_manager_hosts(&batch.cluster, placement)?;
         symlinks::check_detachable(&batch)?;
+        // The journal matters only if a job has no host, because that job may have finished.
+        if check_jobs_have_hosts(&batch, &RecoveredState::default()).is_err() {
+            let mut recovered = RecoveredState::default();
+            view::read_journal(batch_dir, |entry| recovered.apply(entry, /* is_synced */ true))?;
+            check_jobs_have_hosts(&batch, &recovered)?;
+        }
         describe_excluded_host(&batch.cluster).inspect(|message| self.frontend.warn(message));
         self.with_client("detach", async |client| client.ensure_local_manager_responds().await)?;
         block_on(async {
@@ -132,6 +146,11 @@ impl BatchHandle {
         self.frontend.print(self.stored.id.as_str()).map_err(LifecycleError::Stdout)?;
         Ok(detach_record)
     }
+}
+
+fn check_jobs_have_hosts(batch: &Batch, recovered: &RecoveredState) -> Result<(), Error> {
+    let jobs = unfinished_jobs(batch, recovered).into_iter().map(|job| &batch.jobs[job.0 as usize]);
+    Ok(batch.check_detachable(jobs, can_run_detached)?)
 }
 
 /// Passes the progress that the handover publishes to `presenter`.

@@ -8,6 +8,7 @@ use std::ffi::{OsStr, OsString};
 use std::io;
 use std::os::unix::ffi::OsStrExt;
 
+use titan_config::Diagnostic;
 use titan_config::cluster::{ConnectionMethod, Host};
 use titan_config::text::printable;
 use titan_proto::files::BlobId;
@@ -29,7 +30,7 @@ const SESSION_VARIABLES: &str = "\
 /// The hash of each variable's value, by name.
 type ValueHashes = BTreeMap<String, u32>;
 
-/// Records the environment of a new batch. Its hosts do not matter, because it may be resumed on the local machine.
+/// Records the current environment for a batch. Its hosts do not matter, because it may be resumed on the local machine.
 pub(crate) fn record(batch: &Batch, directory: &BatchDir) -> io::Result<()> {
     if !batch.jobs.iter().any(Job::is_command) {
         return Ok(());
@@ -38,9 +39,28 @@ pub(crate) fn record(batch: &Batch, directory: &BatchDir) -> io::Result<()> {
     titan_fs::write_private_file(&directory.path().join(ENVIRONMENT_FILE), &serde_json::to_vec(&hashes)?)
 }
 
-/// Returns a warning that names the differing variables which a local task would inherit. Batches before format 5 have
-/// nothing to compare with.
-pub(crate) fn describe_changes(batch: &Batch, directory: &BatchDir) -> Option<String> {
+#[derive(Debug, thiserror::Error)]
+#[error("the remaining tasks would get other environment variables than the batch started with: {}", changes.join(", "))]
+pub(crate) struct EnvironmentChanged {
+    changes: Vec<String>,
+    /// The command that accepts the changes.
+    command: String,
+}
+
+impl Diagnostic for EnvironmentChanged {
+    fn hint(&self) -> Option<String> {
+        Some(format!("restore these variables, or accept their current values with: {}", self.command))
+    }
+}
+
+/// Fails if a local task would inherit a variable that has changed. `command` accepts the changes.
+pub(crate) fn check_unchanged(batch: &Batch, directory: &BatchDir, command: String) -> Result<(), EnvironmentChanged> {
+    let changes = find_changes(batch, directory).unwrap_or_default();
+    if changes.is_empty() { Ok(()) } else { Err(EnvironmentChanged { changes, command }) }
+}
+
+/// Returns `None` for a batch before format 5, which has nothing to compare with.
+fn find_changes(batch: &Batch, directory: &BatchDir) -> Option<Vec<String>> {
     let old: ValueHashes =
         serde_json::from_slice(&std::fs::read(directory.path().join(ENVIRONMENT_FILE)).ok()?).ok()?;
     let new = hash_values(std::env::vars_os(), directory.secret());
@@ -54,14 +74,7 @@ pub(crate) fn describe_changes(batch: &Batch, directory: &BatchDir) -> Option<St
         };
         Some(format!("{} ({change})", printable(name)))
     };
-    let changes: Vec<String> = names.into_iter().filter_map(describe).collect();
-    if changes.is_empty() {
-        return None;
-    }
-    Some(format!(
-        "warning: local tasks get the current environment, which differs from the one that the batch started with: {}",
-        changes.join(", ")
-    ))
+    Some(names.into_iter().filter_map(describe).collect())
 }
 
 /// Returns `true` if a task could get the variable from Titan's own environment.

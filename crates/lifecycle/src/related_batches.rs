@@ -92,7 +92,10 @@ pub(crate) fn check_downloaded(batch: &Batch, store: &BatchStore, frontend: &Arc
     }
     let file_name = printable(&file.display_path.to_string_lossy());
     let message = format!("batch {} has run {file_name} on its hosts, and has not been downloaded", other.id);
-    let hint = format!("to reuse its results, first run: {}; to run all tasks, omit --reuse", other.command("attach"));
+    let hint = format!(
+        "to reuse its results, first run: {}; to run all tasks, add --fresh, and omit --reuse",
+        other.command("attach")
+    );
     Err(Error::usage(message).with_hint(hint))
 }
 

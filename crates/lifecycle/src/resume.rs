@@ -38,6 +38,8 @@ pub struct ResumeOptions {
     /// The `--jobs` option, which overrides the number of slots on each of the batch's original hosts.
     pub jobs: Option<Jobs>,
     pub limits: TaskLimits,
+    /// Whether local tasks may get other environment variables than the batch started with.
+    pub accepts_new_env: bool,
 }
 
 pub enum ResumeOutcome {
@@ -98,6 +100,16 @@ impl BatchHandle {
                 batch.add_hosts(&recovered.added_hosts);
             }
         }
+        batch.place_local_jobs();
+        let settled_count = if options.retry_failed { counts.completed } else { counts.completed + counts.failed };
+        let runs_tasks = counts.is_growing || counts.total == 0 || settled_count < counts.total;
+        if options.accepts_new_env {
+            environment::record(batch, directory).map_err(LifecycleError::Write)?;
+        } else if runs_tasks && !recovered.is_cancel_requested {
+            let command =
+                stored.resume_command(if options.retry_failed { " --retry-failed --new-env" } else { " --new-env" });
+            environment::check_unchanged(batch, directory, command).map_err(Error::from)?;
+        }
         let default_version = if options.retry_failed { InputVersion::New } else { InputVersion::Old };
         let input_version = options.inputs.unwrap_or(default_version);
         if was_local && !batch.cluster.is_local() {
@@ -113,16 +125,6 @@ impl BatchHandle {
         inputs::select_version(batch, directory, recovered, input_version, &**frontend)?;
         inputs::handle_edited_outputs(batch, directory, recovered, options.inputs, &**frontend)?;
         options.limits.store(self, batch, recovered)?;
-        if !recovered.is_cancel_requested
-            && let Some(warning) = environment::describe_changes(batch, directory)
-        {
-            // A quiet batch gets this warning too, because its results may be wrong.
-            if batch.output.verbosity.is_quiet() {
-                frontend.warn(&warning);
-            } else {
-                frontend.warn_about(batch, &warning);
-            }
-        }
         if stored.is_continued() {
             frontend.warn_about(
                 batch,

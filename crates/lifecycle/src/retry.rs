@@ -13,11 +13,11 @@ const MIB: u64 = 1 << 20;
 
 /// Returns the command that retries the failed tasks of a stored batch, or `None` if only a new batch can succeed.
 pub fn suggest_command(batch: &StoredBatch, history: &BatchHistory) -> Option<String> {
-    use FailureKind::{InputCollision, OutputCollision, UndeclaredServiceState};
+    use FailureKind::{InputCollision, OutputCollision, UndeclaredServiceState, UnsetVariable};
     let failed_tasks = history.tasks().filter(|task| task.state == TaskLifecycle::Failed);
     let mut kinds = failed_tasks.filter_map(|task| task.own_reason().map(FailureReason::kind)).peekable();
     let needs_new_batch = kinds.peek().is_some()
-        && kinds.all(|kind| matches!(kind, InputCollision | OutputCollision | UndeclaredServiceState));
+        && kinds.all(|kind| matches!(kind, InputCollision | OutputCollision | UndeclaredServiceState | UnsetVariable));
     (!needs_new_batch && !batch.is_embedded()).then(|| RetryLimits::new(history, None).format_command(batch))
 }
 
@@ -53,6 +53,11 @@ impl RetryLimits {
             memory_mib: memory_mib.map(|limit| limit.raised().min(max_mib)),
             needs_larger_host,
         }
+    }
+
+    /// Returns true if a retry needs higher limits than the batch has.
+    pub fn are_raised(&self) -> bool {
+        self.timeout_s.is_some() || self.memory_mib.is_some()
     }
 
     pub fn format_command(&self, batch: &StoredBatch) -> String {

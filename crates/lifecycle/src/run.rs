@@ -230,6 +230,7 @@ impl<'a> BatchRun<'a> {
             plan = self.prepared.plan(PlanOptions { is_detached, is_dry_run: false }) => plan?,
             reason = shutdown.next() => return Err(self.handle.interrupted_error(LifecycleStep::Plan, reason)),
         };
+        self.prepared.check_accepted(&plan).map_err(titan_config::Error::from)?;
         for line in self.prepared.explain(&plan) {
             on_info(&line);
         }

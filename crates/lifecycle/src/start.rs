@@ -147,6 +147,5 @@ fn inspect(
     if options.suggest_reuse {
         related_batches::suggest_reuse(batch, store, frontend);
     }
-    scripts::warn(batch, frontend);
     Ok(())
 }

@@ -2,18 +2,14 @@
 
 use std::sync::Arc;
 
-use titan_config::templates::{ShellTemplate, Template};
+use titan_config::templates::Template;
 use titan_config::text::pluralize;
 use titan_engine::tasks::feed::ValueObserver;
-use titan_spec::batch::{Batch, Job, JobValues, RunSpec};
+use titan_spec::batch::{Batch, Job, JobValues};
 
 use crate::frontend::Frontend;
-use crate::scripts;
 
-/// Number of tasks that are checked, which limits the cost.
-const CHECKED_TASKS: usize = 1_000;
-
-/// Returns an observer that warns of the first task that would not run as meant, if the batch's values are streamed.
+/// Returns an observer that warns if the first task lacks a value for a placeholder, if the values are streamed.
 pub(crate) fn observer(batch: &Batch, frontend: Arc<dyn Frontend>) -> Option<ValueObserver> {
     let is_streamed = match &batch.jobs.first()?.values {
         JobValues::Lists(lists) => lists.pipe_name().is_some() && lists.split_rules.is_none(),
@@ -23,24 +19,13 @@ pub(crate) fn observer(batch: &Batch, frontend: Arc<dyn Frontend>) -> Option<Val
     if !is_streamed {
         return None;
     }
-    let batch = batch.clone();
-    let are_commands = batch.jobs[0].run == RunSpec::Shell(ShellTemplate::of_values());
     // Later rows may omit optional columns, so only the first one shows that a placeholder is wrong.
-    let mut remaining_tasks = if are_commands { CHECKED_TASKS } else { 1 };
+    let mut unchecked_batch = Some(batch.clone());
     Some(Box::new(move |values| {
-        if remaining_tasks == 0 {
-            return Ok(());
-        }
-        remaining_tasks -= 1;
-        let job = &batch.jobs[0];
-        let warning = if are_commands {
-            scripts::find_warning(&batch, job, "a command", &values.join(&b' '))
-        } else {
-            describe_missing_value(job, values.len())
-        };
-        if let Some(warning) = warning {
+        if let Some(batch) = unchecked_batch.take()
+            && let Some(warning) = describe_missing_value(&batch.jobs[0], values.len())
+        {
             frontend.warn_about(&batch, &format!("warning: {warning}"));
-            remaining_tasks = 0;
         }
         Ok(())
     }))

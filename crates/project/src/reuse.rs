@@ -16,7 +16,9 @@
 //! - [`lookup`]: finds the result that matches a task. [`shared`]: compares shared inputs.
 //! - [`outputs`]: checks the outputs of that result.
 //! - [`reason`]: why a task is not reused.
+//! - `accept`: takes existing files for a result.
 
+mod accept;
 mod legacy;
 mod lookup;
 mod outputs;
@@ -34,7 +36,7 @@ use titan_config::values::combine::ValueRow;
 use titan_fs::parent_dir;
 use titan_manager::journal::{
     CommittedContent, JournalEntry, NamedFilesCheck, OutputNote, OutputNoteKind, PartList, RecoveredState,
-    StoredSignature,
+    ResultOrigin, StoredSignature,
 };
 use titan_platform::sync::lock;
 use titan_proto::codec;
@@ -43,6 +45,7 @@ use titan_proto::id::{JobId, TaskId};
 use titan_spec::batch::Batch;
 use titan_spec::batch::deferred::DeferredArray;
 use titan_spec::order::{PartnerKey, TaskOrder};
+use titan_spec::paths::DeclaredOutput;
 use titan_store::StoredBatch;
 use titan_store::versions::VersionStore;
 
@@ -50,6 +53,7 @@ use crate::files::SharedVersionIndex;
 use crate::files::contents::InputHasher;
 use crate::files::part_list::{listed_file_bytes, omit_files};
 use crate::snapshot::InputSnapshot;
+pub use lookup::may_reuse_all;
 use lookup::{Claims, ResultId, ResultIndex};
 use outputs::OutputChecker;
 pub use outputs::ReusedResult;
@@ -100,7 +104,9 @@ struct ReuseState {
 #[derive(Debug)]
 pub struct Reuse {
     pub result: ReusedResult,
-    id: ResultId,
+    /// `None` if the user has accepted existing files.
+    id: Option<ResultId>,
+    origin: ResultOrigin,
     signature: StoredSignature,
     named_files: PartList,
 }
@@ -161,16 +167,36 @@ impl ReuseCache {
             RerunReason::Output(path) if results.index.is_temporary(task.job) => RerunReason::TemporaryOutput(path),
             reason => reason,
         })?;
-        let ran_at_ms = results.index.result(id).origin.ran_at_ms;
+        let origin = results.index.result(id).origin.clone();
         let order = &versions.lock().order;
-        lock(&self.state).check_predecessors(task, &signature.producers, ran_at_ms, order)?;
-        Ok(Reuse { result, id, signature: query.stored, named_files: query.named_files })
+        lock(&self.state).check_predecessors(task, &signature.producers, origin.ran_at_ms, order)?;
+        Ok(Reuse { result, id: Some(id), origin, signature: query.stored, named_files: query.named_files })
+    }
+
+    /// Takes the files in the project for the `outputs` of a task, as if it had just run. Uses blocking I/O.
+    pub fn adopt_existing(
+        &self,
+        task: TaskId,
+        signature: &TaskSignature,
+        outputs: &[DeclaredOutput],
+    ) -> Result<Reuse, RerunReason> {
+        let ResultIndex { root, own_batch, .. } = &self.results.as_ref().ok_or(RerunReason::NoResult)?.index;
+        let ran_at_ms = own_batch.started_at_ms;
+        Ok(Reuse {
+            result: accept::existing_result(root, outputs)?,
+            id: None,
+            origin: ResultOrigin { batch: own_batch.clone(), task, attempt: None, ran_at_ms, left_files_on: None },
+            signature: signature.to_stored(),
+            named_files: signature.named_files.to_parts(),
+        })
     }
 
     /// Checks the outputs again, because the project has changed since they were found.
     pub fn refresh(&self, reuse: &mut Reuse, hasher: &InputHasher) -> Result<(), RerunReason> {
         let results = self.results.as_ref().ok_or(RerunReason::NoResult)?;
-        reuse.result = results.check_outputs(reuse.id, hasher, reuse.result.has_absent_files())?;
+        if let Some(id) = reuse.id {
+            reuse.result = results.check_outputs(id, hasher, reuse.result.has_absent_files())?;
+        }
         Ok(())
     }
 
@@ -203,7 +229,7 @@ impl ReuseCache {
         store: &VersionStore,
     ) -> io::Result<()> {
         let Some(results) = &self.results else { return Ok(()) };
-        lock(&self.state).ran_at_ms.insert(task, results.index.result(reuse.id).origin.ran_at_ms);
+        lock(&self.state).ran_at_ms.insert(task, reuse.origin.ran_at_ms);
         let mut versions = versions.lock();
         for ReusedFile { file, attributes, state } in &reuse.result.files {
             match (file.content.blob(), state) {
@@ -225,8 +251,8 @@ impl ReuseCache {
     /// Stores the plan's decision for a task that goes through the scheduler: its result, or `None` if it runs.
     pub fn set_planned(&self, task: TaskId, reuse: Option<Reuse>) {
         let mut state = lock(&self.state);
-        if let Some(reuse) = &reuse {
-            state.claims.claim(reuse.id);
+        if let Some(id) = reuse.as_ref().and_then(|reuse| reuse.id) {
+            state.claims.claim(id);
         }
         state.planned.insert(task, reuse.map(Box::new));
     }
@@ -253,11 +279,16 @@ impl ReuseCache {
     }
 
     /// Reuses a result, which must then be committed. Returns the entries for the journal.
-    pub fn accept(&self, task: TaskId, Reuse { result, id, signature, named_files }: Reuse) -> Vec<JournalEntry> {
-        let results = self.results.as_ref().expect("a result comes from a record");
-        let origin = Box::new(results.index.result(id).origin.clone());
+    pub fn accept(
+        &self,
+        task: TaskId,
+        Reuse { result, id, origin, signature, named_files }: Reuse,
+    ) -> Vec<JournalEntry> {
+        let origin = Box::new(origin);
         let mut state = lock(&self.state);
-        state.claims.claim(id);
+        if let Some(id) = id {
+            state.claims.claim(id);
+        }
         state.ran_at_ms.insert(task, origin.ran_at_ms);
         state.uncommitted_results.insert(task, result);
         let mut entries = vec![state.signed_entry(task, signature), JournalEntry::TaskReused { task, origin }];

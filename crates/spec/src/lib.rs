@@ -4,7 +4,7 @@
 //! - [`batch`]: the stored form of a batch and its jobs, and the builder that validates a job.
 //! - [`batch_file`]: parsing and validation of TOML batch files.
 //! - [`hosts`]: host selection, and checks of resource requests against the selected hosts.
-//! - [`order`]: the dependency order of tasks.
+//! - [`order`]: the dependency order of tasks. [`listed_inputs`]: the order of the paths in `{inputs}`.
 //! - [`paths`]: declared inputs and outputs. [`project_dir`]: gives each of their paths one spelling.
 //! - [`output_check`]: checks that an output can be written.
 //! - [`glob`]: glob expansion and exclude patterns.
@@ -23,6 +23,7 @@ pub mod batch_file;
 pub mod file_option;
 pub mod glob;
 pub mod hosts;
+pub mod listed_inputs;
 pub mod option_parsers;
 pub mod order;
 pub mod output_check;

@@ -226,6 +226,17 @@ impl TaskOrder {
         tasks.intersect(move |task| (task.index < count).then_some(task))
     }
 
+    /// Returns the first task, the values and the number of each row in `tasks`, in order, if the rows are known.
+    pub fn rows_of(&self, tasks: &TaskSet) -> Option<impl Iterator<Item = (TaskId, Vec<Vec<u8>>, u64)>> {
+        let JobNode { rows, group_size, .. } = self.node(tasks.job);
+        let rows = rows.as_ref()?;
+        let first_tasks: BTreeSet<TaskId> = self.list(tasks).filter(|task| task.index % group_size == 0).collect();
+        Some(first_tasks.into_iter().map(move |task| {
+            let row = task.index / group_size;
+            (task, rows.values(row), u64::from(rows.position(row)) + 1)
+        }))
+    }
+
     fn row_of(&self, task: TaskId) -> u32 {
         task.index / self.node(task.job).group_size
     }

@@ -75,6 +75,8 @@ pub struct DeclaredOutput {
     pub spelled_dir: Vec<u8>,
     /// Whether the task may leave the output out.
     pub is_optional: bool,
+    /// Whether the output is downloaded even if the task fails.
+    pub is_always: bool,
 }
 
 /// A declared path that cannot be mapped into the task directory. The variants hold the path, escaped for display.
@@ -232,14 +234,14 @@ impl DeclaredOutput {
         validate(text, &path)?;
         let spelled_dir = if is_glob { unescape_glob(local_dir) } else { local_dir.to_vec() };
         let pattern = OutputPattern { text: path.task_path(0).into(), is_glob };
-        Ok(Self { pattern, local_dir: LocalPath::new(&spelled_dir), spelled_dir, is_optional: false })
+        Ok(Self { pattern, local_dir: LocalPath::new(&spelled_dir), spelled_dir, is_optional: false, is_always: false })
     }
 
     /// Returns an output that matches every file in the task directory. This is the default for a `--sync` job that
     /// declares no outputs.
     pub fn all_files() -> Self {
         let pattern = OutputPattern::everything();
-        Self { pattern, local_dir: LocalPath::default(), spelled_dir: Vec::new(), is_optional: false }
+        Self { pattern, local_dir: LocalPath::default(), spelled_dir: Vec::new(), is_optional: false, is_always: false }
     }
 
     /// Returns the local path that the user declared. For a glob pattern, returns the directory before the first
@@ -279,6 +281,14 @@ impl DeclaredOutput {
     /// Returns the number of bytes that precede the anchor in the output's local paths.
     pub fn prefix_len(&self) -> u32 {
         self.local_dir.as_path().join("").as_os_str().len() as u32
+    }
+
+    /// Returns an input for the local files that the output covers, if there are any.
+    pub fn to_optional_input(&self) -> DeclaredInput {
+        let pattern = self.local_pattern();
+        let prefix_len = if pattern.is_glob() { escape_glob(&self.local_dir).len() } else { self.local_dir.len() };
+        let prefix_len = prefix_len + self.prefix_len() as usize - self.local_dir.len();
+        DeclaredInput { pattern, prefix_len, destination: None, kind: InputKind::Optional }
     }
 
     /// Returns an input for the local file that the task's output at `task_path` replaces.

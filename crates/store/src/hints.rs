@@ -48,13 +48,26 @@ pub fn format_explanation(batch_dir: &Path, explanation: &Explanation) -> String
 /// Returns the command line that runs a part of a batch file again, on the same hosts and in the same store. `option`
 /// is `--only` or `--force`, and `job_or_task` is `JOB` or `JOB:N`. Returns `None` unless the batch has a batch file.
 pub fn rerun_command(batch_dir: &Path, batch: &Batch, option: &str, job_or_task: &str) -> Option<String> {
-    let arguments = rerun_arguments(batch, option, job_or_task)?;
+    batch_file_command(batch_dir, batch, &format!("{option} {}", quote_for_message(job_or_task.as_bytes())))
+}
+
+/// Returns the command line that runs the batch's jobs again with `--reuse`. Returns `None` unless the batch has a
+/// batch file.
+pub fn reuse_command(batch_dir: &Path, batch: &Batch) -> Option<String> {
+    let BatchKind::File(file) = &batch.kind else { return None };
+    let selection: String =
+        file.selection.iter().map(|arg| format!(" {}", quote_for_message(arg.as_bytes()))).collect();
+    batch_file_command(batch_dir, batch, &format!("--reuse{selection}"))
+}
+
+fn batch_file_command(batch_dir: &Path, batch: &Batch, options: &str) -> Option<String> {
+    let arguments = rerun_arguments(batch, options)?;
     Some(in_working_dir(batch, &(store_command(parent_dir(batch_dir), "batch") + &arguments)))
 }
 
 /// Like [`rerun_command`], for a reader whose current directory and store are unknown.
 pub fn standalone_rerun_command(batch: &Batch, job_or_task: &str) -> Option<String> {
-    let arguments = rerun_arguments(batch, "--only", job_or_task)?;
+    let arguments = rerun_arguments(batch, &format!("--only {}", quote_for_message(job_or_task.as_bytes())))?;
     Some(format!("cd {} && titan batch{arguments}", quote_path_for_message(&batch.working_dir)))
 }
 
@@ -71,13 +84,12 @@ fn format_argument(file: &BatchFileInfo, arg: &str) -> String {
     }
 }
 
-fn rerun_arguments(batch: &Batch, option: &str, job_or_task: &str) -> Option<String> {
+fn rerun_arguments(batch: &Batch, options: &str) -> Option<String> {
     let BatchKind::File(file) = &batch.kind else { return None };
     let arguments: String = file.arguments.iter().map(|arg| format!(" {}", format_argument(file, arg))).collect();
     Some(format!(
-        "{}{arguments} {option} {} {}",
+        "{}{arguments} {options} {}",
         batch.host_request.as_ref().map(StoredHostRequest::format_options).unwrap_or_default(),
-        quote_for_message(job_or_task.as_bytes()),
         quote_path_for_message(&file.display_path)
     ))
 }

@@ -182,7 +182,7 @@ fn higher_priority_jobs_run_first() {
 
 #[test]
 fn inputs_can_be_renamed_and_outputs_can_be_globs() {
-    let batch_file = "[[job]]\nname = 'a'\nshell = 'mkdir o; for n in 1 2 3; do cat in/x > o/$n.txt; done'\n\
+    let batch_file = "[[job]]\nname = 'a'\nshell = 'for n in 1 2 3; do cat in/x > o/$n.txt; done'\n\
                       inputs = [{ from = 'data', to = 'in/x' }]\noutputs = ['o/*.txt']\n\
                       [[job]]\nname = 'b'\nshell = 'cat o/*.txt'\ninputs = [{ job = 'a' }]\n";
     let env = env_with_batch_file(batch_file);

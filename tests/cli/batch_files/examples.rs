@@ -54,7 +54,7 @@ fn sweep_collects_every_result() {
 fn samples_report_has_one_row_per_sample() {
     let env = env_with_examples();
     check_and_run_batch(&env, "samples/samples.toml");
-    assert_eq!(read_lines(&env, "samples/report.csv")[1..], ["brain,4,31", "heart,5,29.6", "liver,7,31"]);
+    assert_eq!(read_lines(&env, "samples/report.csv")[1..], ["liver,7,31", "heart,5,29.6", "brain,4,31"]);
 }
 
 #[test]

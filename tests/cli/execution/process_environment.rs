@@ -154,3 +154,22 @@ fn task_that_is_being_started_is_not_counted_as_an_agent() {
     }
     titan.wait().assert_exit_code(0);
 }
+
+#[test]
+fn host_that_lacks_the_locale_of_another_is_not_used() {
+    if !titan_prerequisites::require_programs(&["locale"]) {
+        return;
+    }
+    let env = TestEnv::new();
+    env.run_sh("mkdir locales; cp -r /usr/lib/locale/C.utf8 locales/xx_XX.UTF-8").assert_exit_code(0);
+    env.write_cluster("[[host]]\nname = 'a'\ncommand = ['env', '-u', 'LOCPATH', 'sh']\n[[host]]\nlocal = true");
+    let map =
+        |args: &str| env.run_sh(&format!("LOCPATH=$PWD/locales LANG=xx_XX.UTF-8 $titan map --cluster c.toml {args}"));
+    let script = "-s 'sleep 0.2; echo $TITAN_HOST $LANG'";
+    let output = map(&format!("-n0 -j1 {script} ::: 1 2 3")).assert_exit_code(0);
+    assert_eq!(output.stdout_text(), "localhost xx_XX.UTF-8\n".repeat(3));
+    map("--each-host true").assert_exit_code(1).assert_stderr_contains("--env LC_ALL=C.UTF-8");
+    map("--each-host --env LC_ALL=C.UTF-8 true").assert_exit_code(0);
+    let output = map(&format!("--hosts a -n0 {script} ::: 1")).assert_exit_code(0);
+    assert_eq!(output.stdout_text(), "a C.UTF-8\n");
+}

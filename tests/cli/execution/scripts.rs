@@ -1,4 +1,4 @@
-//! Tests of the interpreter setting, and of the messages about scripts that were written for Bash.
+//! Tests of the interpreter setting, and of the scripts that Titan refuses.
 
 use titan_prerequisites::require_programs;
 use titan_tests::test_env::TestEnv;
@@ -73,32 +73,101 @@ fn unknown_or_unused_interpreter_is_refused() {
 }
 
 #[test]
-fn bash_syntax_causes_a_warning_wherever_sh_would_run_it() {
+fn bash_syntax_is_refused_unless_the_shell_was_chosen() {
     let env = TestEnv::new();
     for args in ["-s 'true {} &> log' ::: a", "--setup 'true &> log' true ::: a", "::: true 'true &> log'"] {
         env.run_sh(&format!("$titan map {args}"))
+            .assert_exit_code(2)
             .assert_stderr_count(1, "uses Bash's '&>'")
             .assert_stderr_contains("add --interpreter bash");
-        assert_eq!(env.run_sh(&format!("$titan map --interpreter bash {args}")).assert_exit_code(0).stderr, "");
+        for shell in ["bash", "sh"] {
+            env.run_sh(&format!("$titan map --interpreter {shell} {args}")).assert_exit_code(0);
+        }
     }
 }
 
 #[test]
-fn ignored_shebang_causes_a_warning_in_a_run_and_a_check() {
+fn script_of_a_job_fails_with_any_of_its_commands() {
     let env = TestEnv::new();
-    for (line, advice) in [
-        ("/bin/bash", "set interpreter = \"/bin/bash\""),
-        ("/bin/sh -e", "set interpreter = \"/bin/sh -e\""),
-        ("/usr/bin/env python3", "save it as a file"),
+    for (script, hint) in [
+        ("false | cat; echo done", "exit 1"),
+        ("false\necho done", "exit 1"),
+        ("#!/bin/bash\nfalse; echo done", "exit 1"),
+        ("#!/usr/bin/env bash\nfalse; echo done", "exit 1"),
+        ("echo $NOT_SET done", "write ${NOT_SET:-}"),
+        ("yes | head -0; echo done", "set +o pipefail"),
     ] {
-        env.write("b.toml", format!("[[job]]\nname = 'a'\nshell = '''\n#!{line}\ntrue'''"));
-        for args in ["batch b.toml", "batch --check b.toml"] {
-            let warning = format!("job 'a': the script runs in sh, which ignores its line '#!{line}'; {advice}");
-            env.run_titan(args).assert_exit_code(0).assert_stderr_contains(&warning);
-        }
+        write_job(&env, "", script);
+        let output = env.run_titan("batch b.toml").assert_exit_code(1);
+        assert_eq!(output.assert_stderr_contains(hint).stdout_text(), "", "{script}");
     }
-    env.write("b.toml", "[[job]]\nname = 'a'\ninterpreter = 'bash'\nshell = '''\n#!/bin/bash\ntrue'''");
-    env.run_titan("batch b.toml").assert_exit_code(0).assert_stderr_excludes("warning");
+    write_job(&env, "outputs = ['o/a']", "mkdir o; touch o/a");
+    env.run_titan("batch b.toml").assert_exit_code(1).assert_stderr_contains("write mkdir -p");
+    write_job(&env, "env = { PATH = '/none' }", "echo done");
+    env.run_titan("batch b.toml").assert_stderr_contains("set interpreter = \"sh\"");
+}
+
+fn write_job(env: &TestEnv, keys: &str, script: &str) {
+    env.write("b.toml", format!("[[job]]\nname = 'a'\n{keys}\nshell = '''\n{script}\n'''"));
+}
+
+#[test]
+fn shebang_chooses_the_shell_unless_the_interpreter_is_set() {
+    let env = TestEnv::new();
+    for (keys, line, exit_code) in [
+        ("", "/bin/sh", 0),
+        ("", "/bin/bash -u", 0),
+        ("", "/bin/sh -e", 1),
+        ("interpreter = 'bash'", "/bin/sh -e", 0),
+        ("", "/usr/bin/env python3", 2),
+    ] {
+        write_job(&env, keys, &format!("#!{line}\nfalse\ntrue"));
+        env.run_titan("batch b.toml").assert_exit_code(exit_code);
+    }
+    env.run_sh("$titan map -s 'touch {}\r\ntrue' ::: a").assert_exit_code(2).assert_stderr_contains("Windows line");
+    let map = |options: &str| env.run_sh(&format!("$titan map -s '#!/bin/bash {options}\nfalse; [[ {{}} ]]' ::: a"));
+    assert_eq!([map("").exit_code, map("-e").exit_code], [0, 1]);
+}
+
+#[test]
+fn echo_with_escapes_is_refused_where_its_output_would_change() {
+    let env = TestEnv::new();
+    write_job(&env, "", r"echo 'a\tb'");
+    env.run_titan("batch b.toml").assert_exit_code(2).assert_stderr_contains("use printf");
+    for (keys, script) in [("", r"echo -e 'a\tb'"), ("", r"echo a b | sed 's/ /\t/'"), ("", r"printf 'a\tb\n'")] {
+        write_job(&env, keys, script);
+        assert_eq!(env.run_titan("batch b.toml").assert_exit_code(0).stdout_text(), "a\tb\n");
+    }
+    write_job(&env, "interpreter = 'sh'", r"echo 'a\tb'");
+    env.run_titan("batch b.toml").assert_exit_code(0);
+}
+
+#[test]
+fn task_fails_if_its_host_lacks_an_exported_variable() {
+    let env = TestEnv::new();
+    env.write_cluster("[[host]]\nname = 'a'\ncommand = ['env', '-u', 'RATE', 'sh']");
+    let map = |args: &str| {
+        env.run_sh(&format!("env RATE=5 'BASH_FUNC_f%%=() {{ echo $RATE; }}' $titan map --cluster c.toml {args}"))
+    };
+    for args in [
+        "-s 'echo {} $RATE' ::: a",
+        "sh -c 'echo $RATE' ::: a",
+        "::: 'echo $RATE'",
+        "--setup 'export X=$RATE' echo ::: a",
+        "--env f f ::: a",
+    ] {
+        let output = map(args);
+        assert_ne!(output.exit_code, 0, "{args}");
+        assert_eq!(output.assert_stderr_contains("--env RATE").stdout_text(), "", "{args}");
+    }
+    for (args, expected) in [
+        ("--env RATE -s 'echo {} $RATE'", "a 5\n"),
+        ("--setup 'export RATE=6' -s 'echo {} $RATE'", "a 6\n"),
+        ("-s 'echo {} ${RATE:-1} $OTHER'", "a 1\n"),
+        ("-s 'RATE={}:$RATE; echo $RATE'", "a:\n"),
+    ] {
+        assert_eq!(map(&format!("{args} ::: a")).assert_exit_code(0).stdout_text(), expected);
+    }
 }
 
 #[test]
@@ -120,7 +189,7 @@ fn rejected_script_gets_a_hint_about_the_interpreter() {
 #[test]
 fn check_names_the_scripts_that_continue_after_an_error() {
     let env = TestEnv::new();
-    env.write("b.toml", "[[job]]\nname = 'a'\nshell = 'x; y'\n[[job]]\nname = 'b'\nshell = 'set -e; x; y'");
+    env.write("b.toml", "[defaults]\ninterpreter = 'sh'\n[[job]]\nname = 'a'\nshell = 'x; y'\n[[job]]\nname = 'b'\nshell = 'set -e; x; y'");
     env.run_titan("batch --check b.toml").assert_exit_code(0).assert_stderr_contains("decides the result of 'a';");
 }
 
@@ -149,8 +218,11 @@ fn bash_task_does_not_read_bashrc_after_an_ssh_login() {
 #[test]
 fn values_from_a_pipe_are_checked_as_they_arrive() {
     let env = TestEnv::new();
-    let output = env.run_sh(r"printf 'true\necho $RANDOM\necho $RANDOM\n' | $titan map").assert_exit_code(0);
-    assert_eq!(output.stderr.matches("a command uses Bash's").count(), 1, "{}", output.stderr);
+    for earlier_count in [0, 500] {
+        let output = env.run_sh(&format!("{{ yes true | head -{earlier_count}; echo 'echo {{1..3}}'; }} | $titan map"));
+        assert_ne!(output.exit_code, 0);
+        assert_eq!(output.assert_stderr_contains("uses Bash's '{1..3}'").stdout_text(), "");
+    }
     env.run_sh("echo a,b | $titan map --csv echo {2} 'x{4}'").assert_exit_code(0).assert_stderr_contains("write {4,4}");
     let output = env.run_sh("echo a,b | $titan map --csv echo {2} 'x{4,4}'").assert_exit_code(0);
     assert_eq!(output.assert_stderr_excludes("warning").stdout_text(), "b x{4,4}\n");

@@ -363,7 +363,7 @@ fn batch_with_unresolvable_host_finishes_as_failed() {
     let expected_hint = format!("resume with: titan resume {batch_id}; or cancel with: titan cancel {batch_id}");
     output.assert_stderr_contains(&expected_hint);
     assert_eq!(
-        env.run_titan(&format!("resume {batch_id} --retry-failed --local")).assert_exit_code(0).stdout_text(),
+        env.run_titan(&format!("resume {batch_id} --retry-failed --local --new-env")).assert_exit_code(0).stdout_text(),
         "1\n2\n"
     );
 }

@@ -50,7 +50,7 @@ impl ReleasedBatch {
     /// Resumes the batch, asserts how many tasks start, and returns stdout.
     #[track_caller]
     pub(super) fn resume_expecting_starts(&self, expected_starts: usize) -> String {
-        let output = self.run_titan("resume -v BATCH").assert_exit_code(0);
+        let output = self.run_titan("resume -v --new-env BATCH").assert_exit_code(0);
         output.assert_stderr_count(expected_starts, " started on ");
         output.stdout_text()
     }

@@ -38,6 +38,10 @@ fn record_reuses_tasks_whose_temporary_outputs_are_gone() {
     let fixture_dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("fixtures/format-6/record");
     copy_dir(&fixture_dir.join("work"), &env.path(""));
     copy_dir(&fixture_dir.join("records"), &env.batches_dir().with_file_name("records"));
+    // The results come from `sh`, which may have hidden a failure from them.
+    let plan = env.run_titan("batch --dry-run --reuse b.toml").assert_exit_code(0).stdout_text();
+    assert!(plan.contains("# sum: will run"), "{plan}");
+    env.write("b.toml", env.read_text("b.toml") + "\n[defaults]\ninterpreter = 'sh'\n");
     let output = env.run_titan("batch -v --reuse b.toml").assert_exit_code(0);
     output.assert_stderr_excludes(" started on ").assert_stderr_contains("3 reused");
     assert_eq!(env.read_text("sum"), "1\n2\nnote\n");

@@ -4,10 +4,10 @@ use titan_tests::test_env::TestEnv;
 use titan_tests::test_env::batches::{latest_batch_dir, latest_batch_id};
 use titan_tests::test_env::shell_hosts::write_shell_cluster;
 
-const WARNING: &str = "differs from the one that the batch started with: ";
+const REFUSAL: &str = "other environment variables than the batch started with: ";
 
 #[test]
-fn resume_names_the_variables_that_differ() {
+fn resume_refuses_other_variables_until_they_are_accepted() {
     let env = TestEnv::new();
     let start = "RATE=hunter2 MODE=a KEPT=1 TMUX=1 $titan map -q --env KEPT -n0 -s 'echo mode $MODE >&2; false' ::: 1";
     env.run_sh(start).assert_exit_code(1);
@@ -15,12 +15,16 @@ fn resume_names_the_variables_that_differ() {
     let id = latest_batch_id(&env);
     env.run_sh(&format!("cd /; RATE=hunter2 MODE=a DISPLAY=:1 SSH_AUTH_SOCK=/s $titan resume --retry-failed {id}"))
         .assert_stderr_contains("mode a")
-        .assert_stderr_excludes(WARNING);
+        .assert_stderr_excludes(REFUSAL);
     env.run_sh("MODE=b EXTRA=1 $titan resume --retry-failed")
-        .assert_stderr_contains(&format!("{WARNING}EXTRA (new), MODE (changed), RATE (unset)\n"))
-        .assert_stderr_contains("mode b");
-    env.run_titan("resume --retry-failed --detach").assert_stderr_contains(WARNING);
-    env.run_titan("attach").assert_exit_code(1);
+        .assert_exit_code(2)
+        .assert_stderr_contains(&format!("{REFUSAL}EXTRA (new), MODE (changed), RATE (unset)\n"))
+        .assert_stderr_contains(&format!("titan resume --retry-failed --new-env {id}"))
+        .assert_stderr_excludes("mode b");
+    env.run_titan("resume --retry-failed --detach").assert_exit_code(2).assert_stderr_contains(REFUSAL);
+    for options in ["--new-env", ""] {
+        env.run_sh(&format!("MODE=b $titan resume --retry-failed {options}")).assert_stderr_contains("mode b");
+    }
 }
 
 #[test]
@@ -28,7 +32,7 @@ fn variables_matter_only_if_the_resume_has_a_local_host() {
     let env = TestEnv::new();
     write_shell_cluster(&env, &["a"], 1);
     env.run_sh("RATE=1 $titan map --cluster c.toml false ::: 1").assert_exit_code(1);
-    env.run_titan("resume --retry-failed").assert_exit_code(1).assert_stderr_excludes(WARNING);
+    env.run_titan("resume --retry-failed").assert_exit_code(1).assert_stderr_excludes(REFUSAL);
     env.run_titan("resume --retry-failed --local").assert_stderr_contains("RATE (unset)");
 }
 

@@ -94,10 +94,7 @@ fn shuffle_custom_separator_and_crlf_input_are_handled() {
     assert_eq!(env.run_sh("$titan map --shuf echo ::: 3 1 2 | sort").assert_exit_code(0).stdout_text(), "1\n2\n3\n");
     assert_eq!(env.run_sh("$titan map -k --arg-sep ,, echo ,, a :::").assert_exit_code(0).stdout_text(), "a\n:::\n");
     let output = env.run_sh("printf 'a\\r\\nb\\r\\n' | $titan map -k echo").assert_exit_code(0);
-    assert_eq!(output.stdout_text(), "a\r\nb\r\n");
-    let warning = "titan: stdin, line 1: the line ends in CRLF, so the value ends in a carriage return; to remove it, \
-         use -d '\\r\\n'\n";
-    assert_eq!(output.stderr, warning);
+    assert_eq!((&*output.stdout_text(), &*output.stderr), ("a\nb\n", ""));
 }
 
 #[test]

@@ -11,4 +11,5 @@ mod gnu_parallel;
 #[cfg(target_os = "linux")]
 mod map_options;
 #[cfg(target_os = "linux")]
+mod placeholders;
 mod split;

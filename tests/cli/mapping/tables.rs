@@ -79,18 +79,12 @@ fn quoted_cells_can_contain_separators_and_newlines() {
 
 #[test]
 fn placeholders_select_columns_and_sources_by_name_or_position() {
-    let table = "model,lr\nsmall,0.1\nlarge\n";
+    let table = "model,lr\nsmall,0.1\nlarge,\n";
     // With `--header :`, the first value of a source is its name, so `run` has the values 7 and 8. The placeholders
     // `{run}`, `{3}` and `{-1}` all refer to that source.
     let map_command =
         "$titan map -k --colsep , --header : echo '{model} {lr} {run} {3} {-1}' :::: t.csv ::: run 7 8 2>&1";
-    let warning = "titan: t.csv, line 3: the row has 1 column, but the header has 2, so Titan leaves the missing columns \
-         empty\n";
-    assert_prints(
-        table,
-        map_command,
-        &format!("{warning}small 0.1 7 7 7\nsmall 0.1 8 8 8\nlarge  7 7 7\nlarge  8 8 8\n"),
-    );
+    assert_prints(table, map_command, "small 0.1 7 7 7\nsmall 0.1 8 8 8\nlarge  7 7 7\nlarge  8 8 8\n");
     assert_rejected("a,b\n", "$titan map --colsep , echo {4} :::: t.csv ::: x", &["{4}", "each task has 3 values"]);
     assert_rejected("a,b\n", "$titan map --colsep , echo {3} :::: t.csv", &["{3}", "each task has 2 values"]);
 }
@@ -197,11 +191,6 @@ fn resume_restores_column_names_from_piped_header() {
 #[test]
 fn lists_are_read_verbatim_and_wrong_formats_are_diagnosed() {
     let env = TestEnv::new();
-    // CRLF line endings: the CR stays in the value, with a warning, unless it is part of the delimiter.
-    env.write("t.csv", "a\r\nb\r\n");
-    let output = env.run_sh("$titan map -k echo {}. :::: t.csv").assert_exit_code(0);
-    assert_eq!(output.stdout_text(), "a\r.\nb\r.\n");
-    output.assert_stderr_contains(r"to remove it, use -d '\r\n'");
     assert_prints("a\r\nb\r\n", r"$titan map -k -d '\r\n' echo {}. :::: t.csv", "a.\nb.\n");
     env.write("t.csv", "a;b\n");
     env.run_sh("$titan map --csv echo :::: t.csv")

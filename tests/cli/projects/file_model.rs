@@ -158,7 +158,7 @@ fn file_versions_survive_handover_and_failover() {
             ("clean", "after = ['load']", &format!("{}; mv data clean", wait_script("a"))),
             ("check", "after = ['load']", &wait_script("b")),
             ("hold", "after = ['clean']", &wait_script("c")),
-            ("report", "after = ['hold']", "ls -d clean data link old | xargs > report"),
+            ("report", "after = ['hold']", "{ ls -d clean data link old || true; } | xargs > report"),
             ("late", "after = ['check']", "target/a && cat link > late"),
         ],
     );
@@ -564,7 +564,7 @@ fn dir_mode_changes_reach_only_successors() {
         let jobs = [
             ("a", keys, "cd w; chmod 700 open; chmod 755 closed; mkdir -m 750 new; touch new/f open/g"),
             ("b", "after = ['a']\nshared_inputs = ['w']", &format!("{print_modes} > $P/../b")),
-            ("c", "shared_inputs = ['w']", &format!("{print_modes} > $P/../c; true")),
+            ("c", "shared_inputs = ['w']", &format!("{print_modes} > $P/../c || true")),
         ];
         write_batch_file(&env, defaults, &jobs);
         env.run_titan("batch b.toml --cluster c.toml").assert_exit_code(0).assert_stderr_excludes("deleted");

@@ -180,21 +180,25 @@ fn failed_batch_file_suggests_reproducing_the_task() {
 
 #[test]
 fn outdated_job_is_rerun_on_same_hosts_from_any_directory() {
-    let env = TestEnv::new();
-    write_shell_cluster(&env, &["alpha"], /* slots */ 1);
-    let work_dir = env.path("").display().to_string();
-    env.write(
-        "my jobs.toml",
-        format!(
-            "[[job]]\nname = 'make'\nshell = 'test -e {work_dir}/fixed'\n[[job]]\nname = 'merge'\n\
-             after = [{{ job = 'make', when = 'finished' }}]\nshell = 'echo $HOST_NAME >>{work_dir}/merged'\n"
-        ),
-    );
-    let resume_command = run(&env, "batch", "--cluster c.toml 'my jobs.toml'").assert_exit_code(1).hint("titan resume");
-    env.write("fixed", "");
-    run_elsewhere(&env, &resume_command).assert_exit_code(0);
-    assert_eq!(env.read_text("merged"), "alpha\nalpha\n");
-    assert!(!env.batches_dir().exists());
+    for (keys, suggestion) in [("reuse = false", "titan resume"), ("", "--reuse")] {
+        let env = TestEnv::new();
+        write_shell_cluster(&env, &["alpha"], /* slots */ 1);
+        let work_dir = env.path("").display().to_string();
+        env.write(
+            "my jobs.toml",
+            format!(
+                "[[job]]\nname = 'make'\nshell = 'test -e {work_dir}/fixed'\n[[job]]\nname = 'merge'\n{keys}\n\
+                 after = [{{ job = 'make', when = 'finished' }}]\nshell = 'echo $HOST_NAME >>{work_dir}/merged'\n"
+            ),
+        );
+        let command = run(&env, "batch", "--cluster c.toml 'my jobs.toml'").assert_exit_code(1).hint(suggestion);
+        env.write("fixed", "");
+        // The path of the batch file is as the user has typed it.
+        let run_hint = if keys.is_empty() { TestEnv::run_hint } else { run_elsewhere };
+        run_hint(&env, &command).assert_exit_code(0);
+        assert_eq!(env.read_text("merged"), "alpha\nalpha\n");
+        assert!(!env.batches_dir().exists());
+    }
 }
 
 #[test]

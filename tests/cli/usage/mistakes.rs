@@ -28,12 +28,34 @@ fn no_option_check_passes_options_as_values() {
 }
 
 #[test]
-fn harmless_option_after_values_runs_with_a_warning() {
+fn long_option_after_other_values_is_refused() {
     let env = TestEnv::new();
-    let output = env.run_titan("map -k echo x ::: a --tag").assert_exit_code(0);
-    assert_eq!(output.stdout_text(), "x a\nx --tag\n");
-    output.assert_stderr_count(1, "titan: warning: '--tag' is used as a value");
-    assert_eq!(env.run_titan("map -q echo x ::: a --tag").assert_exit_code(0).stderr, "");
+    for values in ["1 2 --retries 3", "a --tag", "a --retries=3"] {
+        let output = env.run_titan(&format!("map echo x ::: {values}")).assert_exit_code(2);
+        assert_eq!(output.assert_stderr_contains("is an option of Titan").stdout_text(), "");
+    }
+    let output = env.run_titan("map -k echo x ::: a ::: --verbose --quiet -O2").assert_exit_code(0);
+    assert_eq!(output.assert_stderr_excludes("warning").stdout_text(), "x a --verbose\nx a --quiet\nx a -O2\n");
+}
+
+#[test]
+fn shell_operator_is_refused_unless_it_is_data() {
+    let env = TestEnv::new();
+    env.write("a.raw", "x|y\n");
+    env.write("b.toml", "[[job]]\nname = 'a'\ncommand = ['rm', '-f', 'a.tmp', '&&', 'cat', 'a.raw']");
+    env.run_titan("batch b.toml").assert_exit_code(2).assert_stderr_contains("shell = ");
+    for operator in ["&&", "||", "|", ">", ";"] {
+        let args = format!("map rm -f {{.}}.tmp {operator} cat {{}} ::: a.raw");
+        env.run_titan(&args).assert_exit_code(2).assert_stderr_contains("-s 'SCRIPT'");
+    }
+    for (args, expected) in [
+        ("cut -d | -f 2 {} ::: a.raw", "y\n"),
+        ("expr {} > 3 ::: 4", "1\n"),
+        ("find {} -exec echo found ; ::: a.raw", "found\n"),
+        ("-k echo {} ::: && |", "&&\n|\n"),
+    ] {
+        assert_eq!(env.run_titan(&format!("map {args}")).assert_exit_code(0).stdout_text(), expected);
+    }
 }
 
 #[test]
@@ -178,9 +200,9 @@ fn check_gives_the_notices_of_a_run() {
     let env = TestEnv::new();
     env.write(".gitignore", "data/");
     env.write("data/a", "");
-    env.write("b.toml", "[[job]]\nname = 'a'\nshell = 'echo $RANDOM'\nsync = true");
+    env.write("b.toml", "[[job]]\nname = 'a'\nshell = 'true'\nsync = true");
     let check = env.run_titan("batch --check b.toml").assert_exit_code(0);
-    check.assert_stderr_contains("$RANDOM").assert_stderr_contains("arrive empty");
+    check.assert_stderr_contains("arrive empty");
     assert!(env.home_files().is_empty(), "the check has stored something");
     let notices = |output: &ProcessOutput| -> Vec<String> {
         output.stderr.lines().take_while(|line| line.starts_with("titan: ")).map(str::to_owned).collect()

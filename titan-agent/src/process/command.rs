@@ -31,6 +31,10 @@ pub(super) fn build_program<'e>(
     working_dir: Option<&Path>,
     run_with_sh: bool,
 ) -> Result<ProgramSpec<'e>, AttemptOutcome> {
+    if let Some(name) = attempt.command.required_variables.iter().find(|name| environment.get(name).is_none()) {
+        let message = format!("${name} is set on your machine, but not on {}; add --env {name}", attempt.host.name);
+        return Err(AttemptOutcome::failed(FailureReason::new(FailureKind::UnsetVariable, message)));
+    }
     let expand_arg = |template: &CommandArg| {
         let expanded = template.expand(|placeholder| attempt.resolve_placeholder(placeholder))?;
         CString::new(expanded).map_err(|_| AttemptOutcome::failed("a command argument contains a NUL byte"))

@@ -48,6 +48,13 @@ pub(super) enum TerminationReason {
     IoFailed(FailureReason),
 }
 
+impl TerminationReason {
+    /// Returns true if the attempt has failed through the task's own fault, so that its result may be the final one.
+    pub(super) fn is_task_failure(&self) -> bool {
+        matches!(self, Self::TimedOut | Self::MemoryLimitExceeded { .. } | Self::IoFailed(_))
+    }
+}
+
 /// Measurements from running an attempt's process.
 pub(super) struct CommandRunSummary {
     pub(super) wall_time: Duration,

@@ -1,4 +1,4 @@
-//! Sends the output files of a successful task to the manager. They follow the task's stdout and stderr in the same
+//! Sends the output files of a task to the manager. They follow the task's stdout and stderr in the same
 //! stream.
 //!
 //! The files are packed as archive entries. A *removal* entry describes the original version of an input that the task
@@ -44,7 +44,7 @@ pub(super) enum SendOutputsError {
 pub(super) fn send(
     attempt: &mut CommandAttempt,
     task_dir: &mut TaskDirectory,
-    is_stop_requested: impl Fn() -> bool,
+    is_stop_requested: &dyn Fn() -> bool,
 ) -> Result<(), SendOutputsError> {
     let outputs = &attempt.command.outputs;
     let runs_in_project_copy = attempt.job.spec.project.is_some();
@@ -112,7 +112,7 @@ pub(super) fn send(
             };
             attempt.reporter.report(AttemptEvent::OutputFile(extent), true);
         }
-        attempt.sink.write_record_blocking(channel, bytes, &is_stop_requested).inspect_err(|_| was_stopped = true)
+        attempt.sink.write_record_blocking(channel, bytes, is_stop_requested).inspect_err(|_| was_stopped = true)
     };
     let is_output = |relative_path: &[u8]| {
         if sends_all_changes {
@@ -201,6 +201,21 @@ pub(super) fn send(
         ));
     }
     Ok(())
+}
+
+/// Sends those of a failed task's `failure_outputs` that exist. The task's outcome stays the same if that fails.
+pub(super) fn send_after_failure(
+    attempt: &mut CommandAttempt,
+    task_dir: &mut TaskDirectory,
+    is_stop_requested: &dyn Fn() -> bool,
+) {
+    let command = &mut attempt.command;
+    let all_outputs = std::mem::replace(&mut command.outputs, command.failure_outputs.clone());
+    command.optional_outputs = (0..command.outputs.len() as u32).collect();
+    if let Err(SendOutputsError::Failed(error)) = send(attempt, task_dir, is_stop_requested) {
+        attempt.warn(error.to_string());
+    }
+    attempt.command.outputs = all_outputs;
 }
 
 /// Fails if one of the processes that outlive a task has a declared output open for writing.

@@ -166,9 +166,12 @@ fn release_worker(
 /// Decides which of an attempt's files count as sent, and what happens to the others.
 fn settle_files(attempt: &CommandAttempt, task_dir: &mut TaskDirectory, completion: &AttemptCompletion) -> UnsentFiles {
     let AttemptCompletion::CommandFinished { outcome, .. } = completion else { return UnsentFiles::Discard };
-    // The manager stores only the outputs of a completed attempt, so treat those of any other attempt as unsent.
-    if !matches!(outcome, AttemptOutcome::Completed(_)) {
-        task_dir.sent_paths.clear();
+    // Treat the files that the manager will not store as unsent.
+    let has_sent_only_failure_outputs = std::mem::take(&mut task_dir.has_sent_only_failure_outputs);
+    match outcome {
+        AttemptOutcome::Completed(_) => {}
+        AttemptOutcome::Failed { .. } if has_sent_only_failure_outputs => {}
+        _ => task_dir.sent_paths.clear(),
     }
     // Retained files stay on the host so that the user can fetch them later. A service's files are temporary state, so
     // retain them only if the service declares outputs and none were sent.
@@ -339,16 +342,20 @@ impl RunningCommand {
             None => exit_info.as_ref().is_some_and(|exit_info| exit_info.status.success()),
             Some(termination) => *termination == TerminationReason::Retired,
         };
-        if are_pipes_drained
-            && has_succeeded
-            && let Some(task_dir) = task_dir
-        {
-            match output_files::send(attempt, task_dir, || is_stop_requested(stop_pipe)) {
-                Ok(()) => {}
-                Err(SendOutputsError::Failed(error)) => {
-                    termination = Some(TerminationReason::IoFailed(error.into()));
+        if are_pipes_drained && let Some(task_dir) = task_dir {
+            let is_stopped = || is_stop_requested(stop_pipe);
+            if has_succeeded {
+                match output_files::send(attempt, task_dir, &is_stopped) {
+                    Ok(()) => {}
+                    Err(SendOutputsError::Failed(error)) => {
+                        termination = Some(TerminationReason::IoFailed(error.into()));
+                    }
+                    Err(SendOutputsError::Stopped) => termination = Some(TerminationReason::Cancelled),
                 }
-                Err(SendOutputsError::Stopped) => termination = Some(TerminationReason::Cancelled),
+            }
+            if termination.as_ref().map_or(!has_succeeded, TerminationReason::is_task_failure) {
+                output_files::send_after_failure(attempt, task_dir, &is_stopped);
+                task_dir.has_sent_only_failure_outputs = !has_succeeded && !attempt.sink.has_lost_data();
             }
         }
         let has_failed_by_itself = match &termination {

@@ -62,6 +62,8 @@ pub(super) struct TaskDirectory {
     has_incomplete_inputs: bool,
     /// Paths of the outputs that were sent to the manager.
     pub(super) sent_paths: BTreeSet<Vec<u8>>,
+    /// Whether the attempt has failed before it sent any output, so that the manager can store its `failure_outputs`.
+    pub(super) has_sent_only_failure_outputs: bool,
     /// How long to retain what a completed attempt has not sent.
     completed_retention: Retention,
     /// A file that a persistent worker has written and held beyond the end of a task, without sending it.
@@ -170,6 +172,7 @@ impl TaskDirectory {
                         cleaned_at: Instant::now(),
                         has_incomplete_inputs: false,
                         sent_paths: BTreeSet::new(),
+                        has_sent_only_failure_outputs: false,
                         completed_retention: completed_retention(attempt),
                         unsent_worker_file: None,
                     });

@@ -8,12 +8,14 @@ use titan_engine::tasks::command::task_files;
 use titan_engine::tasks::spec::workdir;
 use titan_lifecycle::retry::{RetryLimits, row_limits};
 use titan_lifecycle::scripts;
+use titan_project::reuse::may_reuse_all;
 use titan_proto::command::TaskWorkdir;
 use titan_proto::failure::{FailureKind, FailureReason};
 use titan_proto::id::TaskId;
 use titan_spec::batch::BatchKind;
 use titan_spec::batch_file::OPTIONAL_PATH_SYNTAX;
 use titan_spec::paths::PathError;
+use titan_store::hints;
 use titan_store::history::BatchHistory;
 
 use super::final_report::FinalReport;
@@ -64,7 +66,9 @@ impl FinalReport<'_> {
         if limits.needs_larger_host {
             text += &format!("\n  no host has enough memory; add --hosts with a larger one to: {retry_command}");
         } else if steps.contains(&NextStep::Retry) {
-            text += &format!("\n  retry failed tasks with: {retry_command}");
+            let reuse_command =
+                if limits.are_raised() { None } else { history.and_then(|history| self.reuse_command(history)) };
+            text += &format!("\n  retry failed tasks with: {}", reuse_command.as_ref().unwrap_or(&retry_command));
         }
         if steps.contains(&NextStep::RetryOnOtherHosts) {
             let options = if failures.any(|(task, _)| self.requests_memory(task)) {
@@ -79,6 +83,14 @@ impl FinalReport<'_> {
         text
     }
 
+    /// Returns the command that runs the batch file again, unless that would repeat a completed task. Unlike a resume, it
+    /// gets the user's edits of that file.
+    fn reuse_command(&self, history: &BatchHistory) -> Option<String> {
+        let TerminalPresenter { batch, stored_batch, .. } = self.presenter;
+        let command = hints::reuse_command(&stored_batch.path, batch)?;
+        (may_reuse_all(batch, history) && !command.contains(hints::HIDDEN_VALUE)).then_some(command)
+    }
+
     /// Returns a setting that may avoid a failure, although a retry may succeed too.
     fn suggest_setting(&self, task: TaskId, reason: &FailureReason) -> Option<String> {
         let TerminalPresenter { batch, progress, .. } = self.presenter;
@@ -86,7 +98,12 @@ impl FinalReport<'_> {
         if reason.kind() == FailureKind::MissingOutput && matches!(batch.kind, BatchKind::File(_)) {
             return Some(format!("if a task may leave an output out, declare it as {OPTIONAL_PATH_SYNTAX}"));
         }
-        let stderr = progress.failure_examples.get(reason).map(|example| example.stderr).unwrap_or_default();
+        let example = progress.failure_examples.get(reason);
+        let exit_code = example.as_ref().and_then(|example| example.exit_code);
+        let stderr = example.map(|example| example.stderr).unwrap_or_default();
+        if let Some(hint) = scripts::explain_bash_failure(batch, job, reason, exit_code, &stderr) {
+            return Some(hint);
+        }
         if job.service.is_none() && missing_program(reason, &stderr).is_some_and(|name| !name.contains('/')) {
             let setting = if matches!(batch.kind, BatchKind::File(_)) {
                 "conda = [\"PACKAGE\"]"
@@ -115,6 +132,9 @@ impl FinalReport<'_> {
                 "set stateful for the service, and run the file again; --reuse skips the completed tasks if it is false"
                     .to_owned(),
             ),
+            FailureKind::UnsetVariable => {
+                NextStep::NewBatch("to send a variable to the hosts, start a new batch with --env NAME".to_owned())
+            }
             FailureKind::InputCollision => NextStep::NewBatch(
                 "give each input its own path in the task directory, and start a new batch".to_owned(),
             ),
@@ -140,6 +160,9 @@ impl FinalReport<'_> {
                 TaskError::Path(PathError::UntrustedValue(_)) => {
                     "if the path is right, start it with its directory in the batch file, as in \"/data/{file/}\""
                         .to_owned()
+                }
+                TaskError::NotANumber(_) | TaskError::Script(_) => {
+                    "correct the value, and start a new batch".to_owned()
                 }
                 TaskError::WorkerLine(_) => "encode such values, for example as JSON, and start a new batch".to_owned(),
                 _ => "correct the path, and start a new batch".to_owned(),

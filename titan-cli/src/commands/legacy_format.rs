@@ -9,7 +9,8 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 use titan::Error;
-use titan_config::templates::parser::TemplateParser;
+use titan_config::templates::parser::Syntax;
+use titan_config::templates::value_scope::ValueScope;
 use titan_config::text::printable;
 use titan_config::values::combine::ValueReadOptions;
 use titan_proto::codec;
@@ -169,10 +170,10 @@ impl LegacyBatchRecord {
         );
         let value_lists = self.value_lists(args, map::collect_sources(args, command_line_sources)?, batch_dir)?;
         let default_placeholder = value_options.replace.as_deref().map_or(&b"{}"[..], OsStrExt::as_bytes);
-        let parser =
-            TemplateParser { default_placeholder, column_names: &self.column_names, ..TemplateParser::STANDARD };
-        let env = self.env.iter().map(|(name, value)| map::checks::new_env_var(name, value)).collect();
-        let job = job::build(args, &batch, &command, &parser, env, None)?;
+        let syntax = Syntax { default_placeholder, is_stored: true, ..ValueScope::STANDARD.syntax };
+        let scope = ValueScope { syntax, column_names: &self.column_names, ..ValueScope::STANDARD };
+        let env: Vec<_> = self.env.iter().map(|(name, value)| map::checks::literal_env(name, value)).collect();
+        let job = job::build(args, &batch, &command, &scope, &env, None)?;
         map::set_jobs(args, &mut batch, Job { values: JobValues::Lists(value_lists), ..job })?;
         Ok(batch)
     }

@@ -37,6 +37,9 @@ pub(crate) struct ResumeArgs {
     /// Version of the --sync and --base files to use if they have changed [default: old, or new with --retry-failed]
     #[arg(long, value_name = "VERSION")]
     inputs: Option<InputVersionArg>,
+    /// Give local tasks the current environment variables, although the batch started with other ones
+    #[arg(long)]
+    new_env: bool,
     /// Read the remaining values from FILE (- for stdin), if the batch was interrupted while reading a pipe
     #[arg(short = 'a', long = "arg-file", value_name = "FILE")]
     arg_file: Option<PathBuf>,
@@ -121,6 +124,7 @@ pub(super) fn run(args: &ResumeArgs) -> Result<u8, CliError> {
         hosts: if args.hosts.to_request().specifies_hosts() { Some(args.hosts.select()?) } else { None },
         more_values: args.arg_file.as_deref().map(open_values).transpose()?,
         jobs: args.hosts.jobs,
+        accepts_new_env: args.new_env,
         limits: TaskLimits { timeout: args.timeout, memory_bytes: args.memory },
     };
     match handle.resume(options, &|resumed_batch| apply_overrides(resumed_batch, args))? {

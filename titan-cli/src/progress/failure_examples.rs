@@ -23,6 +23,7 @@ pub(crate) struct FailureExample {
     /// The tail of the task's stderr, as a terminal would show it.
     pub(crate) stderr: String,
     pub(crate) task_index: u32,
+    pub(crate) exit_code: Option<i32>,
     /// The values that were substituted into the task's command.
     pub(crate) values: Vec<Vec<u8>>,
     /// The task's command, quoted for pasting into a shell.
@@ -71,7 +72,9 @@ impl FailureExamples {
         let values = record.invocation.values.clone();
         let command = String::from_utf8_lossy(&record.invocation.command).into_owned();
         let host_name = record.host_name.clone();
-        examples.insert(reason.to_string(), FailureExample { stderr, task_index, values, command, host_name });
+        let exit_code = record.outcome.process.and_then(|process| process.exit_code);
+        examples
+            .insert(reason.to_string(), FailureExample { stderr, task_index, exit_code, values, command, host_name });
         Ok(())
     }
 

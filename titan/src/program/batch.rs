@@ -63,6 +63,7 @@ pub struct Batch {
     warnings: Arc<WarningCollector>,
     /// If set, the batch is resumed on this cluster instead of its original one.
     cluster: Option<Arc<Cluster>>,
+    accepts_new_env: bool,
 }
 
 impl Batch {
@@ -120,6 +121,13 @@ impl Batch {
         Self { cluster: Some(Arc::new(cluster.clone())), ..self }
     }
 
+    /// Lets a resume give local tasks this program's environment variables, although the batch started with other
+    /// ones, like `titan resume --new-env`.
+    #[must_use]
+    pub fn new_env(self) -> Self {
+        Self { accepts_new_env: true, ..self }
+    }
+
     /// Runs the remaining tasks of an interrupted batch, like `titan resume`. For a finished or cancelled batch, the
     /// returned [`Run`] yields only the results that have not been delivered yet.
     ///
@@ -127,8 +135,8 @@ impl Batch {
     /// to the cluster's `lease`: how long a host keeps running tasks after it has lost contact with this program.
     ///
     /// # Errors
-    /// Fails if the batch is running or detached, its working directory is missing, or [`init`](crate::init) has not
-    /// been called.
+    /// Fails if the batch is running or detached, its working directory is missing, the
+    /// [environment has changed](Batch::new_env), or [`init`](crate::init) has not been called.
     pub fn resume(&self) -> Result<Run, BatchError> {
         self.resume_with(ResumeOptions::default())
     }
@@ -201,7 +209,12 @@ impl Batch {
     }
 
     pub(super) fn from_runner(runner: &BatchRunner) -> Self {
-        Self { handle: runner.open_batch.handle.clone(), warnings: Arc::clone(&runner.warnings), cluster: None }
+        Self {
+            handle: runner.open_batch.handle.clone(),
+            warnings: Arc::clone(&runner.warnings),
+            cluster: None,
+            accepts_new_env: false,
+        }
     }
 
     /// Starts a new batch as a detached batch, which its hosts manage.
@@ -250,6 +263,7 @@ impl Batch {
             handle: BatchHandle::find(batch_dir, Some(id_or_name), warnings.clone()).map_err(BatchError)?,
             warnings,
             cluster: None,
+            accepts_new_env: false,
         })
     }
 
@@ -260,11 +274,14 @@ impl Batch {
         });
         let validate_cluster =
             |batch: &mut BatchDefinition| check_cluster(self.cluster.as_deref().unwrap_or(&batch.cluster));
-        let runner =
-            match self.handle.resume(ResumeOptions { hosts, ..options }, &validate_cluster).map_err(BatchError)? {
-                ResumeOutcome::Open(open_batch) => Some(self.create_runner(*open_batch)),
-                ResumeOutcome::Finished(_) => None,
-            };
+        let runner = match self
+            .handle
+            .resume(ResumeOptions { hosts, accepts_new_env: self.accepts_new_env, ..options }, &validate_cluster)
+            .map_err(BatchError)?
+        {
+            ResumeOutcome::Open(open_batch) => Some(self.create_runner(*open_batch)),
+            ResumeOutcome::Finished(_) => None,
+        };
         Run::new(self.clone(), runner)
     }
 

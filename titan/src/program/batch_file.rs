@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use titan_config::cluster::Cluster;
 use titan_engine::run::EngineOptions;
 use titan_lifecycle::batch_file::{self, BatchFileRequest, Selection};
-use titan_spec::batch::job::EnvVar;
+use titan_spec::batch::job::EnvArgument;
 use titan_spec::batch_file::BatchFileContext;
 
 use super::runner::{BatchRunner, empty_batch};
@@ -20,7 +20,7 @@ use super::{Batch, BatchError, Run};
 pub struct BatchFile {
     path: PathBuf,
     variables: Vec<(String, String)>,
-    env: Vec<EnvVar>,
+    env: Vec<EnvArgument>,
     reuse_results: bool,
     updates_conda: bool,
     batch_dir: Option<PathBuf>,
@@ -46,10 +46,14 @@ impl BatchFile {
         self
     }
 
-    /// Sets an environment variable for all jobs and services, like `titan batch --env`.
+    /// Sets an environment variable for all jobs and services, like `titan batch --env`. The value has no placeholders.
     #[must_use]
     pub fn env(mut self, name: impl AsRef<OsStr>, value: impl AsRef<OsStr>) -> Self {
-        self.env.push(EnvVar { name: name.as_ref().as_bytes().to_vec(), value: value.as_ref().as_bytes().into() });
+        self.env.push(EnvArgument {
+            name: name.as_ref().as_bytes().to_vec(),
+            value: value.as_ref().as_bytes().to_vec(),
+            is_literal: true,
+        });
         self
     }
 
@@ -103,9 +107,20 @@ impl BatchFile {
             path: &self.path,
             display_path: &self.path,
             // Run all jobs of the file.
-            selection: Selection { only: &[], until: &[], forced: &[], batch_dir: self.batch_dir.as_deref(), frontend },
-            context: BatchFileContext { variables: self.variables, ..BatchFileContext::for_cluster(cluster) },
-            env: self.env,
+            selection: Selection {
+                only: &[],
+                until: &[],
+                forced: &[],
+                accepted: &[],
+                is_fresh: false,
+                batch_dir: self.batch_dir.as_deref(),
+                frontend,
+            },
+            context: BatchFileContext {
+                variables: self.variables,
+                env: self.env,
+                ..BatchFileContext::for_cluster(cluster)
+            },
         };
         let batch = batch_file::load(batch, &request).map_err(BatchError)?;
         BatchRunner::create(batch, self.batch_dir.as_deref(), EngineOptions::default()).map_err(BatchError)

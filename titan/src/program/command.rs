@@ -7,13 +7,13 @@ use std::time::Duration;
 
 use titan_config::Error;
 use titan_config::cluster::Cluster;
-use titan_config::templates::parser::TemplateParser;
 use titan_config::templates::shell::Interpreter;
+use titan_config::templates::value_scope::ValueScope;
 use titan_config::templates::{ShellTemplate, Template};
 use titan_engine::run::EngineOptions;
 use titan_spec::batch::job::EnvVar;
 use titan_spec::batch::{
-    Batch as BatchDefinition, GpuAmount, InputSpec, Job, JobBuilder, JobValues, RunSpec, VenvSource,
+    Batch as BatchDefinition, GpuAmount, InputSpec, Job, JobBuilder, JobValues, RunSpec, ScriptRules, VenvSource,
 };
 use titan_spec::glob::ExcludePattern;
 use titan_spec::paths::DeclaredInput;
@@ -60,7 +60,7 @@ impl Command {
         // A shell command has no `argv`, so discard the dummy program name.
         let mut command = Self::new("");
         command.argv.clear();
-        match ShellTemplate::new(parse_template(line.as_ref())) {
+        match ShellTemplate::new(command.parse_template(line.as_ref())) {
             Ok(template) => command.builder.job.run = RunSpec::Shell(template),
             Err(error) => {
                 command
@@ -94,7 +94,8 @@ impl Command {
     /// Adds an argument.
     #[must_use]
     pub fn arg(mut self, arg: impl AsRef<OsStr>) -> Self {
-        self.argv.push(parse_template(arg.as_ref()));
+        let arg = self.parse_template(arg.as_ref());
+        self.argv.push(arg);
         self
     }
 
@@ -107,10 +108,8 @@ impl Command {
     /// Sets an environment variable.
     #[must_use]
     pub fn env(mut self, name: impl AsRef<OsStr>, value: impl AsRef<OsStr>) -> Self {
-        self.builder
-            .job
-            .env
-            .push(EnvVar { name: name.as_ref().as_bytes().to_vec(), value: parse_template(value.as_ref()) });
+        let value = self.parse_template(value.as_ref());
+        self.builder.job.env.push(EnvVar { name: name.as_ref().as_bytes().to_vec(), value });
         self
     }
 
@@ -118,7 +117,8 @@ impl Command {
     /// task's working directory.
     #[must_use]
     pub fn input(mut self, path: impl AsRef<OsStr>) -> Self {
-        self.builder.job.inputs.push(InputSpec::Path(parse_template(path.as_ref()).into()));
+        let path = self.parse_template(path.as_ref());
+        self.builder.job.inputs.push(InputSpec::Path(path.into()));
         self
     }
 
@@ -126,7 +126,8 @@ impl Command {
     /// it does not create the file.
     #[must_use]
     pub fn output(mut self, path: impl AsRef<OsStr>) -> Self {
-        self.builder.job.outputs.push(parse_template(path.as_ref()).into());
+        let path = self.parse_template(path.as_ref());
+        self.builder.job.outputs.push(path.into());
         self
     }
 
@@ -202,7 +203,7 @@ impl Command {
     /// to the next, even across hosts.
     #[must_use]
     pub fn checkpoint(mut self, path: impl AsRef<OsStr>) -> Self {
-        self.builder.checkpoint = Some(parse_template(path.as_ref()));
+        self.builder.checkpoint = Some(self.parse_template(path.as_ref()));
         self
     }
 
@@ -324,10 +325,12 @@ impl Command {
         }
         if !self.argv.is_empty() {
             if !self.builder.job.is_persistent && !self.argv.iter().any(Template::has_placeholders) {
-                self.argv.push(parse_template(OsStr::new("{}")));
+                let values = self.parse_template(OsStr::new("{}"));
+                self.argv.push(values);
             }
             self.builder.job.run = RunSpec::Command(self.argv);
         }
+        self.builder.job.script_rules = ScriptRules::Sh;
         self.builder.project_dir = ProjectDir::find(Path::new("."), std::env::home_dir().as_deref());
         Ok(self.builder.build()?)
     }
@@ -340,10 +343,12 @@ impl Command {
     fn record_error(&mut self, error: Error) {
         self.first_error.get_or_insert(error);
     }
-}
 
-fn parse_template(text: &OsStr) -> Template {
-    TemplateParser::STANDARD.parse(text.as_bytes()).expect("this parser's settings accept any template")
+    fn parse_template(&mut self, text: &OsStr) -> Template {
+        let result = ValueScope::STANDARD.parse(text.as_bytes());
+        let result = result.map_err(|invalid| Error::usage(invalid.error.problem).with_hint(invalid.error.hint));
+        self.ok_or_record_error(result).unwrap_or_default()
+    }
 }
 
 #[cfg(test)]

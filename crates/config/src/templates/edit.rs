@@ -4,6 +4,7 @@
 use regex::bytes::{Captures, NoExpand};
 use serde::{Deserialize, Serialize};
 
+use super::number_format::{parse_number, zero_pad};
 use crate::value_regex::{PatternError, ValueRegex};
 
 /// A transformation that a placeholder applies to a value.
@@ -23,6 +24,8 @@ pub enum ValueEdit {
     Substring { start: usize, length: Option<usize> },
     /// Substitutes this text if the value is empty.
     Default(String),
+    /// Rounds a number, and pads it with zeros. It needs no `--plus`. Since batch format 7.
+    Round { width: usize, decimals: usize },
 }
 
 impl ValueEdit {
@@ -125,6 +128,11 @@ impl ValueEdit {
                     Err(_) => value.iter().copied().skip(*start).take(length).collect(),
                 }
             }
+            // `Template::check_numbers` rejects any other value before its task runs.
+            Self::Round { width, decimals } => match parse_number(value) {
+                Ok(number) => zero_pad(format!("{number:.decimals$}").into_bytes(), *width),
+                Err(_) => value.to_vec(),
+            },
             Self::Default(text) => if value.is_empty() { text.as_bytes() } else { value }.to_vec(),
         }
     }

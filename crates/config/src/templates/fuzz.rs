@@ -3,10 +3,13 @@
 use titan_fuzz::{check, draw, with_memory_limit};
 
 use super::ShellTemplate;
-use super::parser::TemplateParser;
+use super::parser::{Dialect, Syntax};
+use super::value_scope::ValueScope;
 
-const PLACEHOLDERS: [&str; 13] =
-    ["{}", "{.}", "{/}", "{//}", "{/.}", "{#}", "{%}", "{1}", "{2.}", "{-1/}", "{0}", "{w}", "{h//}"];
+const PLACEHOLDERS: [&str; 15] = [
+    "{w:04}", "{1:.2f}", "{}", "{.}", "{/}", "{//}", "{/.}", "{#}", "{%}", "{1}", "{2.}", "{-1/}", "{0}", "{w}",
+    "{h//}",
+];
 /// Tokens that are significant to the template parser or to the shell.
 const SPECIAL_TOKENS: [&str; 19] =
     ["{", "}", "_", "'", "\"", "\\", "$(", ")", "${", "`", "#", "\n", " ", "a", "$((", "<<EOF\n", ";;", "$'", "ä"];
@@ -28,16 +31,10 @@ fn parse_and_expand_templates() {
         let column_names = if draw::one_in(2) { &column_names[..] } else { &[] };
         with_memory_limit((64 + values.concat().len()) * (64 + input.len()) * 8, || {
             for default_placeholder in [&b"{}"[..], b"_", b""] {
-                let parser = TemplateParser {
-                    default_placeholder,
-                    column_names,
-                    value_count: Some(values.len()),
-                    headers: &[],
-                    custom_placeholders: &[],
-                    allows_regex_counts: false,
-                    // Disable the extra placeholders of the `--plus` option.
-                    plus: None,
-                };
+                let dialect = if draw::one_in(2) { Dialect::CommandLine } else { Dialect::BatchFile };
+                let syntax = Syntax { dialect, default_placeholder, ..ValueScope::STANDARD.syntax };
+                let parser =
+                    ValueScope { syntax, column_names, value_count: Some(values.len()), ..ValueScope::STANDARD };
                 let Ok(template) = parser.parse(&input) else { continue };
                 for arg in template.expand_args(&values, TASK_NUMBER) {
                     arg.preview();

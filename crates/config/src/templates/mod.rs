@@ -6,7 +6,9 @@
 //!
 //! # Layout
 //! - this file: parsed templates and their expansion.
-//! - [`parser`]: parses the placeholders of `titan map`: `{}`, `{.}`, `{2/}`, `{#}` and so on.
+//! - [`parser`]: the grammar of placeholders. [`value_scope`]: what those of `titan map` refer to.
+//! - [`number_format`]: formats such as `{t:.2f}`.
+//! - [`file_list`]: `{inputs}` and `{outputs}`.
 //! - [`edit`]: the additional placeholders that `--plus` enables.
 //! - [`pieces`]: an expansion that is edited before it is quoted.
 //! - [`packing`]: passes as many values to a task as fit on its command line.
@@ -14,13 +16,16 @@
 //! - [`shell`]: quotes values for their context in a shell script.
 
 pub mod edit;
+pub mod file_list;
 #[cfg(test)]
 mod fuzz;
+pub mod number_format;
 pub mod packing;
 pub mod parser;
 pub mod pieces;
 mod script;
 pub mod shell;
+pub mod value_scope;
 
 use serde::{Deserialize, Serialize};
 use titan_proto::command::{AgentPlaceholder, CommandArg};
@@ -28,6 +33,8 @@ use titan_proto::files::{escape_glob, has_glob};
 
 use crate::as_text;
 use edit::ValueEdit;
+use file_list::FileList;
+use number_format::{NotANumber, parse_number, zero_pad};
 pub use script::{ShellTemplate, UnquotablePlaceholder};
 
 /// The part of a path that a placeholder expands to.
@@ -105,6 +112,11 @@ pub enum Placeholder {
     },
     /// A value that is the same for all tasks, such as a variable. Unlike literal text, it is quoted.
     Constant(#[serde(with = "as_text")] Vec<u8>),
+    /// Declared paths of the task. [`Template::bind_files`] must replace it before the template is expanded. Since batch
+    /// format 7.
+    Files(FileList),
+    /// The paths that [`Self::Files`] stands for in one task.
+    Paths(#[serde(with = "as_text")] Vec<Vec<u8>>),
 }
 
 impl Placeholder {
@@ -137,17 +149,32 @@ impl Placeholder {
                 selector.select(values).iter().map(|value| zero_pad(path_part(value, *part), *width)).collect()
             }
             Self::Edited { selector, edit } => selector.select(values).iter().map(|value| edit.apply(value)).collect(),
+            Self::Paths(paths) => paths.clone(),
             _ => Vec::new(),
         }
+    }
+
+    /// Fails if the placeholder rounds a value that is not a number.
+    pub fn check_numbers(&self, values: &[Vec<u8>]) -> Result<(), NotANumber> {
+        if let Self::Edited { selector, edit: ValueEdit::Round { .. } } = self {
+            for value in selector.select(values) {
+                parse_number(value)?;
+            }
+        }
+        Ok(())
     }
 
     /// Converts to a placeholder that the agent expands on the host. Returns `None` if the replacement is known before
     /// the task is sent to an agent.
     fn agent_placeholder(&self) -> Option<AgentPlaceholder> {
         match self {
-            Self::Values { .. } | Self::Edited { .. } | Self::TaskNumber | Self::TaskCount(_) | Self::Constant(_) => {
-                None
-            }
+            Self::Values { .. }
+            | Self::Edited { .. }
+            | Self::TaskNumber
+            | Self::TaskCount(_)
+            | Self::Constant(_)
+            | Self::Files(_)
+            | Self::Paths(_) => None,
             Self::Slot => Some(AgentPlaceholder::Slot),
             Self::Address => Some(AgentPlaceholder::Address),
             Self::Port(name) => Some(AgentPlaceholder::Port(name.clone())),
@@ -234,6 +261,17 @@ impl Template {
         self.placeholders().any(|placeholder| !matches!(placeholder, Placeholder::Constant(_)))
     }
 
+    /// Returns `true` if a placeholder rounds its values.
+    pub fn rounds_numbers(&self) -> bool {
+        self.placeholders()
+            .any(|placeholder| matches!(placeholder, Placeholder::Edited { edit: ValueEdit::Round { .. }, .. }))
+    }
+
+    /// Fails if a placeholder rounds a value that is not a number.
+    pub fn check_numbers(&self, values: &[Vec<u8>]) -> Result<(), NotANumber> {
+        self.placeholders().try_for_each(|placeholder| placeholder.check_numbers(values))
+    }
+
     fn selectors(&self) -> impl Iterator<Item = ValueSelector> {
         self.placeholders().filter_map(Placeholder::selector)
     }
@@ -300,6 +338,9 @@ impl Template {
         expand: impl Fn(&Self, &[Vec<u8>]) -> CommandArg,
     ) -> Vec<CommandArg> {
         match (&self.segments[..], self.selectors().next()) {
+            ([TemplateSegment::Placeholder(Placeholder::Paths(paths))], _) => {
+                paths.iter().map(|path| expand(&Self::from(&path[..]), &[])).collect()
+            }
             ([_], Some(ValueSelector::All)) | (_, Some(ValueSelector::Repeated)) => {
                 values.chunks(1).map(|value| expand(self, value)).collect()
             }
@@ -362,7 +403,10 @@ impl Template {
                 Placeholder::TaskCount(task_count) => {
                     arg.text.extend(quote(index, &[task_count.to_string().into_bytes()]));
                 }
-                Placeholder::Values { .. } | Placeholder::Edited { .. } => {
+                Placeholder::Values { .. }
+                | Placeholder::Edited { .. }
+                | Placeholder::Files(_)
+                | Placeholder::Paths(_) => {
                     arg.text.extend(quote(index, &placeholder.expand_values(values)));
                 }
                 _ => {
@@ -461,13 +505,4 @@ fn dirname(value: &[u8]) -> Vec<u8> {
 /// Returns the length of the last extension, including its dot, or 0 if there is no extension.
 fn extension_len(base_name: &[u8]) -> usize {
     base_name.iter().rposition(|byte| *byte == b'.').map_or(0, |index| base_name.len() - index)
-}
-
-/// Pads a number to `width` by inserting zeros after its sign.
-fn zero_pad(value: Vec<u8>, width: usize) -> Vec<u8> {
-    if value.len() >= width {
-        return value;
-    }
-    let (sign, digits) = value.split_at(usize::from(value.starts_with(b"-") || value.starts_with(b"+")));
-    [sign, &vec![b'0'; width - value.len()], digits].concat()
 }

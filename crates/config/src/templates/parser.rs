@@ -1,28 +1,36 @@
-//! Parses the placeholders of `titan map`, such as `{}`, into a [`Template`]. Braces that do not form a placeholder are
-//! literal text.
+//! The grammar of placeholders, which `titan map`, batch files and the Rust API share.
+//!
+//! A placeholder is a *subject* and a *modifier* in braces. The subject is a name or a position, and a [`Scope`]
+//! resolves it. The modifier is empty, a part of a path (`{file/.}`), a number format (`{t:.2f}`) or an edit of `--plus`.
+//! [`Syntax`] lists all other differences between the front ends. Braces that form no placeholder are literal text.
 
 use super::edit::ValueEdit;
+use super::number_format::NumberFormat;
 use super::{PathPart, Placeholder, Template, ValueSelector};
-use crate::values::header::{self, TableHeader};
+use crate::ValueError;
+use crate::text::shorten;
 
-/// A parser for templates, configured with the placeholders and columns that are available.
+/// The options of the parser.
 #[derive(Debug, Clone, Copy)]
-pub struct TemplateParser<'a> {
-    /// The placeholder that expands to all values: `{}`, unless the user chose another string.
+pub struct Syntax<'a> {
+    pub dialect: Dialect,
+    /// The spelling of `{}`.
     pub default_placeholder: &'a [u8],
-    /// The name of each of a task's values, in order, for placeholders such as `{name}`. May be empty.
-    pub column_names: &'a [Vec<u8>],
-    /// Number of values per task, if known.
-    pub value_count: Option<usize>,
-    /// The table headers that `column_names` come from. If there are any, an unknown name in braces is an error. If
-    /// there are none, an unknown name is literal text.
-    pub headers: &'a [TableHeader],
     /// User-defined spellings of placeholders, each paired with the standard spelling that it replaces, such as `{.}`.
     pub custom_placeholders: &'a [(Vec<u8>, &'static str)],
-    /// Whether `{4}` is literal text, instead of an error, if a task has fewer values.
-    pub allows_regex_counts: bool,
-    /// Set if the extra placeholders of `--plus` are enabled.
+    /// Set if the placeholders of `--plus` are enabled.
     pub plus: Option<PlusOptions>,
+    /// Whether the text comes from a batch of format 1, which is parsed again when it is resumed. Text that is an error
+    /// today is then literal, as it was when the batch started.
+    pub is_stored: bool,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Dialect {
+    /// As in GNU parallel, braces have no escape, `${1}` has a placeholder, and `{1:04}` is a substring with `--plus`.
+    CommandLine,
+    /// `{{` and `}}` are escapes, `${n}` belongs to the shell, and `{n:04}` always pads.
+    BatchFile,
 }
 
 /// Information that the placeholders of `--plus` need.
@@ -32,412 +40,336 @@ pub struct PlusOptions {
     pub task_count: Option<u64>,
 }
 
-/// Placeholders of GNU parallel's `--plus` that Titan does not support, each with a hint about an alternative.
-const UNSUPPORTED_PLACEHOLDERS: [(&[&str], &str); 5] = [
-    (&["0#"], "use -s and $(printf %06d {#})"),
-    (&["0%", "slot"], "use {%}"),
-    (&["host", "sshlogin"], "use -s and $TITAN_HOST"),
-    (&["agrp", "hgrp"], "select hosts by their labels with --where"),
-    (&["choose_k", "uniq"], "generate the combinations with another program, and pipe them to Titan"),
-];
+/// What the placeholders of a front end can refer to.
+pub trait Scope {
+    type Problem: From<SyntaxProblem>;
 
-/// An invalid placeholder, such as one that refers to a nonexistent value.
+    fn syntax(&self) -> Syntax<'_>;
+
+    /// Returns the placeholder for text in braces that only this front end knows, and that takes no modifier.
+    fn find_reserved(&self, text: &[u8]) -> ScopeResult<Option<Placeholder>, Self>;
+
+    /// Returns `true` if `subject` certainly refers to a value.
+    fn is_known(&self, subject: &[u8]) -> bool;
+
+    /// Returns the placeholder for `subject`, or `None` if the braces around `text` are not meant as one.
+    fn resolve(&mut self, subject: &[u8], modifier: Modifier, text: &[u8]) -> ScopeResult<Option<Placeholder>, Self>;
+
+    /// Fails if `text`, which is in braces after `previous_byte` and is no placeholder, was probably meant as one.
+    fn reject_near_miss(&self, previous_byte: Option<u8>, text: &[u8]) -> ScopeResult<(), Self>;
+}
+
+pub type ScopeResult<T, S> = Result<T, ValueError<<S as Scope>::Problem>>;
+
+/// What a placeholder does with its subject.
+#[derive(Debug, Clone)]
+pub enum Modifier {
+    Part(PathPart),
+    Format(NumberFormat),
+    Edit(ValueEdit),
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum SyntaxProblem {
+    #[error("invalid regular expression in placeholder: {0}")]
+    InvalidRegex(String),
+    #[error("{{##}} needs the number of tasks, which is not known when the batch starts")]
+    UnknownTaskCount,
+    #[error("the format in '{{{0}}}' is not supported")]
+    UnsupportedFormat(String),
+    #[error("'}}}}' closes neither a '{{{{' nor two open braces")]
+    UnmatchedBraces,
+}
+
+/// An invalid placeholder, with its byte offset in the input.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct PlaceholderError {
-    /// Byte offset of the placeholder in the input.
+pub struct PlaceholderError<P> {
     pub offset: usize,
-    pub message: String,
-    pub hint: Option<String>,
+    pub error: ValueError<P>,
 }
 
-impl TemplateParser<'_> {
-    /// Knows only the standard placeholders, and not the number of values per task.
-    pub const STANDARD: Self = Self {
-        default_placeholder: b"{}",
-        column_names: &[],
-        value_count: None,
-        headers: &[],
-        custom_placeholders: &[],
-        allows_regex_counts: false,
-        plus: None,
-    };
+/// A template, and the byte offset of each of its placeholders in the input.
+#[derive(Debug, Default)]
+pub struct ParsedTemplate {
+    pub template: Template,
+    pub offsets: Vec<usize>,
+}
 
-    pub fn parse(&self, input: &[u8]) -> Result<Template, PlaceholderError> {
-        self.parse_with_offsets(input).map(|(template, _)| template)
-    }
+/// A literal brace of a batch file that is not closed yet.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum OpenBrace {
+    Single,
+    /// `{{`
+    Escaped,
+}
 
-    /// Parses a template, and also returns the byte offset of each placeholder.
-    pub fn parse_with_offsets(&self, input: &[u8]) -> Result<(Template, Vec<usize>), PlaceholderError> {
-        let mut template = Template::default();
-        let mut offsets = Vec::new();
-        let mut literal_start = 0;
-        let mut offset = 0;
-        while offset < input.len() {
-            let parsed =
-                self.parse_placeholder(&input[offset..]).map(Ok).or_else(|| self.parse_plus_placeholder(input, offset));
-            let Some((placeholder, length)) = parsed.transpose()? else {
-                self.reject_unknown_column(input, offset)?;
-                offset += 1;
-                continue;
-            };
-            let spelling = &input[offset..offset + length];
-            match self.check_in_range(&placeholder, spelling, offset) {
-                Err(_) if self.allows_regex_counts && is_regex_count(spelling) => {
-                    offset += length;
-                    continue;
-                }
-                result => result?,
+/// What the parser has found at an offset.
+enum Token {
+    Placeholder {
+        placeholder: Placeholder,
+        len: usize,
+    },
+    Text {
+        len: usize,
+    },
+    /// Two braces that stand for one.
+    Escape,
+}
+
+pub fn parse<S: Scope>(input: &[u8], scope: &mut S) -> Result<ParsedTemplate, PlaceholderError<S::Problem>> {
+    let mut parser = Parser { input, scope, open_braces: Vec::new() };
+    let mut parsed = ParsedTemplate::default();
+    let mut offset = 0;
+    while offset < input.len() {
+        let token = match parser.next_token(offset) {
+            Ok(token) => token,
+            Err(_) if parser.scope.syntax().is_stored => Token::Text { len: 1 },
+            Err(error) => return Err(PlaceholderError { offset, error }),
+        };
+        offset += match token {
+            Token::Placeholder { placeholder, len } => {
+                parsed.template.push_placeholder(placeholder);
+                parsed.offsets.push(offset);
+                len
             }
-            template.push_text(&input[literal_start..offset]);
-            template.push_placeholder(placeholder);
-            offsets.push(offset);
-            offset += length;
-            literal_start = offset;
-        }
-        template.push_text(&input[literal_start..]);
-        Ok((template, offsets))
-    }
-
-    fn check_in_range(
-        &self,
-        placeholder: &Placeholder,
-        source_text: &[u8],
-        offset: usize,
-    ) -> Result<(), PlaceholderError> {
-        let (Some(selector), Some(value_count)) = (placeholder.selector(), self.value_count) else { return Ok(()) };
-        let is_in_range = match selector {
-            ValueSelector::At(index) => index < value_count,
-            ValueSelector::FromEnd(position) => (1..=value_count).contains(&position),
-            _ => true,
+            Token::Text { len } => {
+                parsed.template.push_text(&input[offset..offset + len]);
+                len
+            }
+            Token::Escape => {
+                parsed.template.push_text(&input[offset..=offset]);
+                2
+            }
         };
-        if is_in_range {
-            return Ok(());
+    }
+    Ok(parsed)
+}
+
+struct Parser<'a, S> {
+    input: &'a [u8],
+    scope: &'a mut S,
+    open_braces: Vec<OpenBrace>,
+}
+
+impl<S: Scope> Parser<'_, S> {
+    fn next_token(&mut self, offset: usize) -> ScopeResult<Token, S> {
+        let rest = &self.input[offset..];
+        let previous_byte = self.input[..offset].last().copied();
+        let Syntax { dialect, is_stored, .. } = self.scope.syntax();
+        if dialect == Dialect::CommandLine {
+            return self.parse_with_custom_spellings(rest, previous_byte);
         }
-        let spelling = String::from_utf8_lossy(source_text);
-        let noun = if value_count == 1 { "value" } else { "values" };
-        let message = format!("placeholder {spelling} is out of range: each task has {value_count} {noun}");
-        let hint = is_regex_count(source_text).then(|| {
-            format!("to pass {spelling} unchanged, as in a regular expression, add -I {{}} before the command")
-        });
-        Err(PlaceholderError { offset, message, hint })
+        match rest {
+            [b'{', b'{', ..] => {
+                self.open_braces.push(OpenBrace::Escaped);
+                Ok(Token::Escape)
+            }
+            [b'{', ..] if previous_byte == Some(b'$') && is_stored => Ok(Token::Text { len: balanced_len(rest) }),
+            [b'{', ..] => {
+                let is_shell_variable = previous_byte == Some(b'$');
+                let token =
+                    if is_shell_variable { Token::Text { len: 1 } } else { self.parse_braces(rest, previous_byte)? };
+                if let Token::Text { .. } = token {
+                    self.open_braces.push(OpenBrace::Single);
+                }
+                Ok(token)
+            }
+            [b'}', b'}', ..] if is_stored => Ok(Token::Escape),
+            [b'}', ..] => self.close_braces(rest),
+            _ => Ok(Token::Text { len: memchr::memchr2(b'{', b'}', rest).unwrap_or(rest.len()) }),
+        }
     }
 
-    /// Rejects text in braces that looks like a column name but matches no column.
-    fn reject_unknown_column(&self, input: &[u8], offset: usize) -> Result<(), PlaceholderError> {
-        if self.headers.is_empty() {
-            return Ok(());
-        }
-        let Some(braced_text) = text_in_braces(&input[offset..]) else { return Ok(()) };
-        let (name, _) = PathPart::split_suffix(braced_text);
-        let previous_byte = offset.checked_sub(1).map(|index| input[index]);
-        if !header::looks_like_column_name(previous_byte, name, self.column_names) {
-            return Ok(());
-        }
-        let hint = Some(header::unknown_column_hint(braced_text, self.headers));
-        Err(PlaceholderError { offset, message: header::unknown_column_message(name, self.headers), hint })
+    /// Matches the closing braces at the start of `rest` with the innermost open ones.
+    fn close_braces(&mut self, rest: &[u8]) -> ScopeResult<Token, S> {
+        use OpenBrace::{Escaped, Single};
+        let (closed_count, token) = match (&self.open_braces[..], rest) {
+            ([.., Escaped], [_, b'}', ..]) => (1, Token::Escape),
+            ([.., Single, Single], [_, b'}', ..]) => (2, Token::Text { len: 2 }),
+            ([.., Escaped, Single], [_, b'}', b'}', ..]) => (1, Token::Text { len: 1 }),
+            // The single brace is never closed, as in `{{ print "{" }}`.
+            ([.., Escaped, Single], [_, b'}', ..]) => (2, Token::Escape),
+            (_, [_, b'}', ..]) => {
+                let hint = "write } for one literal brace, or put the text in a variable under [vars]";
+                return Err(ValueError::new(SyntaxProblem::UnmatchedBraces.into(), hint));
+            }
+            ([.., Single], _) => (1, Token::Text { len: 1 }),
+            _ => (0, Token::Text { len: 1 }),
+        };
+        self.open_braces.truncate(self.open_braces.len() - closed_count);
+        Ok(token)
     }
 
-    /// Parses the placeholder at the start of `text`, and returns it with its length in bytes.
-    fn parse_placeholder(&self, text: &[u8]) -> Option<(Placeholder, usize)> {
-        if !self.default_placeholder.is_empty()
-            && self.default_placeholder != b"{}"
-            && text.starts_with(self.default_placeholder)
+    /// A standard spelling is literal text if the user has defined another spelling for it.
+    fn parse_with_custom_spellings(&mut self, rest: &[u8], previous_byte: Option<u8>) -> ScopeResult<Token, S> {
+        let Syntax { default_placeholder, custom_placeholders, .. } = self.scope.syntax();
+        let custom_spellings = custom_placeholders.iter().map(|(spelling, standard)| (&spelling[..], *standard));
+        let spellings = || std::iter::once((default_placeholder, "{}")).chain(custom_spellings.clone());
+        let custom = spellings().find(|(spelling, _)| !spelling.is_empty() && rest.starts_with(spelling));
+        if let Some((len, standard)) = custom.map(|(spelling, standard)| (spelling.len(), standard)) {
+            return Ok(match self.parse_braces(standard.as_bytes(), previous_byte)? {
+                Token::Placeholder { placeholder, .. } => Token::Placeholder { placeholder, len },
+                token => token,
+            });
+        }
+        if spellings().any(|(_, standard)| rest.starts_with(standard.as_bytes())) {
+            return Ok(Token::Text { len: 1 });
+        }
+        self.parse_braces(rest, previous_byte)
+    }
+
+    /// Returns the placeholder at the start of `rest`, or else one byte of text.
+    fn parse_braces(&mut self, rest: &[u8], previous_byte: Option<u8>) -> ScopeResult<Token, S> {
+        let Some(text) = text_in_braces(rest) else { return Ok(Token::Text { len: 1 }) };
+        let mut placeholder = self.parse_plain(text)?;
+        // `${name:2}` and `${#name}` are shell syntax.
+        if placeholder.is_none() && previous_byte != Some(b'$') {
+            placeholder = self.parse_with_operator(text)?;
+        }
+        match placeholder {
+            Some(placeholder) => Ok(Token::Placeholder { placeholder, len: text.len() + 2 }),
+            None => self.scope.reject_near_miss(previous_byte, text).map(|()| Token::Text { len: 1 }),
+        }
+    }
+
+    /// Parses a placeholder that selects a whole value or a part of a path.
+    fn parse_plain(&mut self, text: &[u8]) -> ScopeResult<Option<Placeholder>, S> {
+        if text == b"#" {
+            return Ok(Some(Placeholder::TaskNumber));
+        }
+        if let Some(placeholder) = self.scope.find_reserved(text)? {
+            return Ok(Some(placeholder));
+        }
+        // The name of a column, such as `a.`, may end like a part of a path.
+        let (subject, part) = if self.scope.is_known(text) { (text, PathPart::Full) } else { split_path_part(text) };
+        self.scope.resolve(subject, Modifier::Part(part), text)
+    }
+
+    /// Parses a placeholder with a number format or an edit.
+    fn parse_with_operator(&mut self, text: &[u8]) -> ScopeResult<Option<Placeholder>, S> {
+        let Ok(text) = str::from_utf8(text) else { return Ok(None) };
+        let Syntax { dialect, plus, .. } = self.scope.syntax();
+        if let Some(PlusOptions { task_count }) = plus
+            && text == "##"
         {
-            return Some((value_placeholder(ValueSelector::All, PathPart::Full), self.default_placeholder.len()));
+            let hint = match dialect {
+                Dialect::CommandLine => "pass the values after ':::', without -X, -m, --xargs, --pipe or --pipepart",
+                Dialect::BatchFile => "",
+            };
+            let error = || ValueError::new(SyntaxProblem::UnknownTaskCount.into(), hint);
+            return Ok(Some(Placeholder::TaskCount(task_count.ok_or_else(error)?)));
         }
-        let custom_match = self.custom_placeholders.iter().find(|(spelling, _)| text.starts_with(spelling));
-        // A standard spelling is literal text if the user has defined a custom spelling for it.
-        if custom_match.is_none()
-            && self.custom_placeholders.iter().any(|(_, standard)| text.starts_with(standard.as_bytes()))
+        // Only `{n:04}` is both a format and an edit.
+        let prefers_edits = plus.is_some() && dialect == Dialect::CommandLine;
+        if !prefers_edits && let Some(placeholder) = self.parse_format(text)? {
+            return Ok(Some(placeholder));
+        }
+        if plus.is_some()
+            && let Some(placeholder) = self.parse_edit(text)?
         {
-            return None;
+            return Ok(Some(placeholder));
         }
-        let braced_text = text_in_braces(custom_match.map_or(text, |(_, standard)| standard.as_bytes()))?;
-        let placeholder = match braced_text {
-            b"#" => Placeholder::TaskNumber,
-            b"%" => Placeholder::Slot,
-            _ => self.parse_value_placeholder(braced_text)?,
-        };
-        Some((placeholder, custom_match.map_or(braced_text.len() + 2, |(spelling, _)| spelling.len())))
+        if prefers_edits && let Some(placeholder) = self.parse_format(text)? {
+            return Ok(Some(placeholder));
+        }
+        self.reject_unsupported_format(text).map(|()| None)
     }
 
-    /// Parses the `--plus` placeholder at `offset`, and returns it with its length in bytes. Returns `None` if `--plus`
-    /// is off or the text there is not one of its placeholders.
-    fn parse_plus_placeholder(
-        &self,
-        input: &[u8],
-        offset: usize,
-    ) -> Option<Result<(Placeholder, usize), PlaceholderError>> {
-        // Braces after a `$`, as in `${#name}`, are shell syntax.
-        if input[..offset].ends_with(b"$") {
-            return None;
-        }
-        let PlusOptions { task_count } = self.plus?;
-        let braced_text = std::str::from_utf8(text_in_braces(&input[offset..])?).ok()?;
-        if braced_text == "##" {
-            return Some(
-                task_count.map(|task_count| (Placeholder::TaskCount(task_count), braced_text.len() + 2)).ok_or_else(
-                    || PlaceholderError {
-                        offset,
-                        message: "{##} needs the number of tasks, which is not known before they run".to_owned(),
-                        hint: Some(
-                            "pass the values after ':::', without -X, -m, --xargs, --pipe or --pipepart".to_owned(),
-                        ),
-                    },
-                ),
-            );
-        }
-        if let Some((_, hint)) = UNSUPPORTED_PLACEHOLDERS.iter().find(|(names, _)| names.contains(&braced_text)) {
-            let message = format!("placeholder {{{braced_text}}} is not supported");
-            return Some(Err(PlaceholderError { offset, message, hint: Some((*hint).to_owned()) }));
-        }
-        let (name_or_position, operation) =
-            braced_text.split_at(braced_text.find(['+', '.', '/', ':', '#', '%', '^', ','])?);
-        let selector = match self.column_names.iter().position(|name| name == name_or_position.as_bytes()) {
-            _ if name_or_position.is_empty() => ValueSelector::All,
-            Some(index) => ValueSelector::At(index),
-            None => ValueSelector::parse_position(name_or_position)?,
+    fn parse_format(&mut self, text: &str) -> ScopeResult<Option<Placeholder>, S> {
+        // Python's own `{:.2f}` and `{0:.2f}` have no subject.
+        let Some((subject, format)) = text.rsplit_once(':').filter(|(subject, _)| !matches!(*subject, "" | "0")) else {
+            return Ok(None);
         };
-        Some(
-            ValueEdit::parse(operation)?
-                .map(|edit| (Placeholder::Edited { selector, edit }, braced_text.len() + 2))
-                .map_err(|error| PlaceholderError {
-                    offset,
-                    message: format!("invalid regular expression in placeholder: {error}"),
-                    hint: None,
-                }),
-        )
+        let Some(format) = NumberFormat::parse(format) else { return Ok(None) };
+        self.scope.resolve(subject.as_bytes(), Modifier::Format(format), text.as_bytes())
     }
 
-    /// Parses the text between the braces of a placeholder such as `{}`, `{2/}` or `{name.}`.
-    fn parse_value_placeholder(&self, braced_text: &[u8]) -> Option<Placeholder> {
-        // Try an exact match first, because a column name such as `a.` may end in characters that would otherwise
-        // select a path part.
-        let is_column_name = self.column_names.iter().any(|name| name == braced_text);
-        let (name_or_position, part) =
-            if is_column_name { (braced_text, PathPart::Full) } else { PathPart::split_suffix(braced_text) };
-        if name_or_position.is_empty() {
-            let is_replaced_by_custom_default = self.default_placeholder != b"{}" && part == PathPart::Full;
-            return (!is_replaced_by_custom_default).then_some(value_placeholder(ValueSelector::All, part));
+    fn parse_edit(&mut self, text: &str) -> ScopeResult<Option<Placeholder>, S> {
+        let Some(start) = text.find(['+', '.', '/', ':', '#', '%', '^', ',']) else { return Ok(None) };
+        let (subject, operation) = text.split_at(start);
+        match ValueEdit::parse(operation) {
+            Some(Ok(edit)) => self.scope.resolve(subject.as_bytes(), Modifier::Edit(edit), text.as_bytes()),
+            Some(Err(error)) if self.scope.is_known(subject.as_bytes()) => {
+                Err(ValueError::new(SyntaxProblem::InvalidRegex(error.to_string()).into(), ""))
+            }
+            _ => Ok(None),
         }
-        let selector = match self.column_names.iter().position(|name| name == name_or_position) {
-            Some(index) => ValueSelector::At(index),
-            None => ValueSelector::parse_position(std::str::from_utf8(name_or_position).ok()?)?,
+    }
+
+    /// Fails if a known subject is followed by something that Python or `printf` would take for a format.
+    fn reject_unsupported_format(&self, text: &str) -> ScopeResult<(), S> {
+        let Some((head, format)) = text.split_once(':') else { return Ok(()) };
+        let (subject, _) = split_path_part(head.as_bytes());
+        let has_subject = head == "#" || (!subject.is_empty() && self.scope.is_known(subject));
+        if !has_subject || !NumberFormat::is_attempted_by(format) {
+            return Ok(());
+        }
+        let advice = if head == "#" || subject != head.as_bytes() {
+            "a format must directly follow a name or a position;".to_owned()
+        } else if let Some(width) = NumberFormat::intended_width(format) {
+            format!("did you mean {{{head}:0{width}}}? if not,")
+        } else {
+            format!("use {{{head}:04}} to pad with zeros, or {{{head}:.2f}} to round;")
         };
-        Some(value_placeholder(selector, part))
+        let hint = match self.scope.syntax().dialect {
+            Dialect::CommandLine => format!("{advice} add a space after the colon to pass it as text"),
+            Dialect::BatchFile => format!("{advice} use {{{{{text}}}}} for literal braces"),
+        };
+        Err(ValueError::new(SyntaxProblem::UnsupportedFormat(shorten(text)).into(), hint))
     }
 }
 
-/// Returns `true` for text such as `{4}` or `{2,4}`.
-fn is_regex_count(spelling: &[u8]) -> bool {
-    text_in_braces(spelling).is_some_and(|text| text.iter().all(|byte| byte.is_ascii_digit() || *byte == b','))
+impl Modifier {
+    /// Returns the placeholder that applies the modifier to the selected values.
+    pub fn apply_to(self, selector: ValueSelector) -> Placeholder {
+        match self {
+            Self::Part(part) => Placeholder::Values { selector, part, width: 0 },
+            Self::Format(NumberFormat { width, decimals: None }) => {
+                Placeholder::Values { selector, part: PathPart::Full, width }
+            }
+            Self::Format(NumberFormat { width, decimals: Some(decimals) }) => {
+                Placeholder::Edited { selector, edit: ValueEdit::Round { width, decimals } }
+            }
+            Self::Edit(edit) => Placeholder::Edited { selector, edit },
+        }
+    }
 }
 
-fn value_placeholder(selector: ValueSelector, part: PathPart) -> Placeholder {
-    Placeholder::Values { selector, part, width: 0 }
-}
-
-/// If `text` starts with `{`, returns the text between that brace and the first `}`.
+/// If `text` starts with a pair of braces that contains no other, returns the text between them.
 fn text_in_braces(text: &[u8]) -> Option<&[u8]> {
     let rest = text.strip_prefix(b"{")?;
-    memchr::memchr(b'}', rest).map(|end| &rest[..end])
+    let end = memchr::memchr2(b'{', b'}', rest)?;
+    (rest[end] == b'}').then(|| &rest[..end])
 }
 
-impl PathPart {
-    /// Splits text such as `name/.` into `name` and the path part that the suffix selects.
-    fn split_suffix(braced_text: &[u8]) -> (&[u8], Self) {
-        const SUFFIXES: [(&[u8], PathPart); 4] = [
-            (b"/.", PathPart::BaseNameWithoutExtension),
-            (b"//", PathPart::Directory),
-            (b"/", PathPart::BaseName),
-            (b".", PathPart::WithoutExtension),
-        ];
-        SUFFIXES
-            .iter()
-            .find_map(|(suffix, part)| Some((braced_text.strip_suffix(*suffix)?, *part)))
-            .unwrap_or((braced_text, Self::Full))
-    }
+/// Returns the length of the balanced `{…}` at the start of `text`, or of `text` if the brace is never closed.
+fn balanced_len(text: &[u8]) -> usize {
+    let mut depth = 0;
+    let end = text.iter().position(|byte| {
+        depth += i32::from(*byte == b'{') - i32::from(*byte == b'}');
+        depth == 0
+    });
+    end.map_or(text.len(), |end| end + 1)
 }
 
-impl ValueSelector {
-    /// Parses a one-based position: `2` is the second value and `-1` is the last. `0` yields a selector that is always
-    /// out of range.
-    fn parse_position(text: &str) -> Option<Self> {
-        let digits = text.trim_start_matches('-');
-        if !digits.bytes().all(|byte| byte.is_ascii_digit()) {
-            return None;
-        }
-        Some(match text.parse::<i64>().ok()? {
-            0 => Self::FromEnd(0),
-            positive @ 1.. => Self::At(usize::try_from(positive - 1).ok()?),
-            negative => Self::FromEnd(usize::try_from(negative.unsigned_abs()).ok()?),
-        })
-    }
+/// Splits text such as `name/.` into `name` and the part of a path that the suffix selects.
+pub fn split_path_part(text: &[u8]) -> (&[u8], PathPart) {
+    const SUFFIXES: [(&[u8], PathPart); 4] = [
+        (b"/.", PathPart::BaseNameWithoutExtension),
+        (b"//", PathPart::Directory),
+        (b"/", PathPart::BaseName),
+        (b".", PathPart::WithoutExtension),
+    ];
+    SUFFIXES
+        .iter()
+        .find_map(|(suffix, part)| Some((text.strip_suffix(*suffix)?, *part)))
+        .unwrap_or((text, PathPart::Full))
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    const TASK_NUMBER: u64 = 7;
-
-    fn parser(value_count: usize) -> TemplateParser<'static> {
-        TemplateParser {
-            default_placeholder: b"{}",
-            column_names: &[],
-            value_count: Some(value_count),
-            headers: &[],
-            custom_placeholders: &[],
-            allows_regex_counts: false,
-            plus: None,
-        }
-    }
-
-    /// Expands `input` into arguments. The slot placeholder `{%}` appears as `1`.
-    fn expand(input: &str, values: &[&str]) -> Vec<String> {
-        let values: Vec<Vec<u8>> = values.iter().map(|value| value.as_bytes().to_vec()).collect();
-        let args = parser(values.len()).parse(input.as_bytes()).unwrap().expand_args(&values, TASK_NUMBER);
-        args.iter().map(|arg| String::from_utf8(arg.preview()).unwrap()).collect()
-    }
-
-    #[test]
-    fn path_parts_match_gnu_parallel() {
-        for (value, expected) in [
-            ("a.tar.gz", "a.tar a.tar.gz . a.tar"),
-            ("dir.d/file", "dir.d/file file dir.d file"),
-            (".bashrc", " .bashrc . "),
-            ("/x", "/x x / x"),
-            ("a/", "a/  . "),
-            ("//a//b.c", "//a//b b.c //a b"),
-        ] {
-            assert_eq!(expand("{.} {/} {//} {/.}", &[value]), [expected], "{value}");
-        }
-    }
-
-    #[test]
-    fn multiple_values_are_separate_args_or_joined() {
-        assert_eq!(expand("{}", &["a b", "c"]), ["a b", "c"]);
-        assert_eq!(expand("x{}", &["a", "b"]), ["xa b"]);
-        assert_eq!(expand("{2}-{1.}-{-1}", &["a.b", "c"]), ["c-a-c"]);
-        assert_eq!(expand("{#}/{%}", &["a"]), ["7/1"]);
-    }
-
-    #[test]
-    fn separate_and_repeated_selectors_expand_to_multiple_args() {
-        let expand_as = |selector| {
-            let mut template = parser(1).parse(b"<{.}>{#}").unwrap();
-            template.set_multi_value_selector(selector);
-            let args = template.expand_args(&[b"a b.x".to_vec(), b"c".to_vec()], TASK_NUMBER);
-            args.iter().map(|arg| String::from_utf8(arg.preview()).unwrap()).collect::<Vec<_>>()
-        };
-        assert_eq!(expand_as(ValueSelector::Separate), ["<a b", "c>7"]);
-        assert_eq!(expand_as(ValueSelector::Repeated), ["<a b>7", "<c>7"]);
-    }
-
-    #[test]
-    fn plus_enables_extra_placeholders_and_rejects_unsupported_ones() {
-        let plus_parser = |task_count| TemplateParser { plus: Some(PlusOptions { task_count }), ..parser(2) };
-        let template = plus_parser(Some(9)).parse(b"{2..} {1+.} {#}/{##} ${#x} {1..3} {/.}").unwrap();
-        assert_eq!(template.expand_text(&[b"a.b".to_vec(), b"c.d.e".to_vec()], 1), b"c b 1/9 ${#x} {1..3} a c.d");
-        assert!(plus_parser(Some(9)).parse(b"{##}").unwrap().has_placeholders());
-        for input in ["{##}", "{uniq}", "{3..}", "{#(}"] {
-            assert!(plus_parser(None).parse(input.as_bytes()).is_err(), "{input}");
-        }
-        assert_eq!(expand("{..} {##}", &["a.b.c"]), ["{..} {##}"]);
-    }
-
-    #[test]
-    fn custom_placeholder_disables_standard_spelling() {
-        let custom_placeholders = [(b",,".to_vec(), "{.}")];
-        let template =
-            TemplateParser { custom_placeholders: &custom_placeholders, ..parser(1) }.parse(b",,x {.} {}").unwrap();
-        assert_eq!(template.expand_text(&[b"a.b".to_vec()], TASK_NUMBER), b"ax {.} a.b");
-    }
-
-    #[test]
-    fn non_placeholder_braces_are_literal() {
-        for input in ["{print $1}", "{", "}", "{x}", "{{", "a{b", "{-}", "${x}", "{1x}"] {
-            assert_eq!(expand(input, &["v"]), [input]);
-        }
-    }
-
-    #[test]
-    fn out_of_range_placeholder_is_rejected_with_offset() {
-        let error = parser(1).parse(b"ab{2.}").unwrap_err();
-        assert_eq!((error.offset, &error.message[..32]), (2, "placeholder {2.} is out of range"));
-        assert!(parser(1).parse(b"{0}").is_err() && parser(2).parse(b"{-3/}").is_err());
-    }
-
-    #[test]
-    fn placeholders_select_columns_by_name() {
-        let column_names = [b"w".to_vec(), b"h".to_vec()];
-        let parser = TemplateParser {
-            default_placeholder: b"{}",
-            column_names: &column_names,
-            value_count: Some(2),
-            headers: &[],
-            custom_placeholders: &[],
-            allows_regex_counts: false,
-            plus: None,
-        };
-        let arg = parser.parse(b"{h}x{w.}").unwrap().expand_with(
-            &[b"1.5".to_vec(), b"2".to_vec()],
-            TASK_NUMBER,
-            |_, values| values.join(&b' '),
-        );
-        assert_eq!(arg.text, b"2x1");
-    }
-
-    #[test]
-    fn unknown_column_is_rejected_when_input_has_headers() {
-        let headers = [TableHeader::from_csv_line("t.csv", "x,Name")];
-        let column_names = headers[0].names();
-        let parser = TemplateParser {
-            default_placeholder: b"{}",
-            column_names,
-            value_count: Some(2),
-            headers: &headers,
-            custom_placeholders: &[],
-            allows_regex_counts: false,
-            plus: None,
-        };
-        for input in ["{name}", "a/{nmae/.}", "{out}"] {
-            assert!(parser.parse(input.as_bytes()).is_err(), "{input}");
-        }
-        for input in ["{print $1}", "{1..3}", "${name}", "{\"x\": {x}}", "%{http_code}", "{x.}{Name}{}{#}{2}{-1}"] {
-            assert!(parser.parse(input.as_bytes()).is_ok(), "{input}");
-        }
-        let error = parser.parse(b"{name}").unwrap_err();
-        assert!(error.message.contains("did you mean {Name}?") && error.hint.unwrap().contains("'x,Name'"));
-    }
-
-    #[test]
-    fn negative_position_is_resolved_per_task() {
-        let parser = TemplateParser { value_count: None, ..parser(0) };
-        let template = parser.parse(b"{-1}").unwrap();
-        let expand_last = |values: &[&[u8]]| {
-            let values: Vec<Vec<u8>> = values.iter().map(|value| value.to_vec()).collect();
-            template.expand_with(&values, TASK_NUMBER, |_, values| values.concat()).text
-        };
-        assert_eq!(
-            (expand_last(&[b"a", b"b"]), expand_last(&[b"a"]), expand_last(&[])),
-            (b"b".to_vec(), b"a".to_vec(), Vec::new())
-        );
-    }
-
-    #[test]
-    fn custom_default_placeholder_disables_empty_braces() {
-        let parser = TemplateParser {
-            default_placeholder: b"_",
-            column_names: &[],
-            value_count: Some(1),
-            headers: &[],
-            custom_placeholders: &[],
-            allows_regex_counts: false,
-            plus: None,
-        };
-        let arg =
-            parser.parse(b"_{}").unwrap().expand_with(&[b"v".to_vec()], TASK_NUMBER, |_, values| values.join(&b' '));
-        assert_eq!(arg.text, b"v{}");
+/// Returns the subject of text such as `n:04`, or all of the text if it has no supported format.
+pub fn without_format(text: &[u8]) -> &[u8] {
+    match str::from_utf8(text).ok().and_then(|text| text.rsplit_once(':')) {
+        Some((subject, format)) if NumberFormat::parse(format).is_some() => subject.as_bytes(),
+        _ => text,
     }
 }

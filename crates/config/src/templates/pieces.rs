@@ -26,7 +26,9 @@ impl Template {
                 }
                 TemplateSegment::Placeholder(placeholder) => {
                     let texts = match placeholder {
-                        Placeholder::Values { .. } | Placeholder::Edited { .. } => placeholder.expand_values(values),
+                        Placeholder::Values { .. } | Placeholder::Edited { .. } | Placeholder::Paths(_) => {
+                            placeholder.expand_values(values)
+                        }
                         _ => vec![Self { segments: vec![segment.clone()] }.expand(values, task_number).preview()],
                     };
                     for (position, text) in texts.into_iter().enumerate() {

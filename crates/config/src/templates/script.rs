@@ -5,6 +5,7 @@ use std::ops::Range;
 use serde::{Deserialize, Serialize};
 use titan_proto::command::CommandArg;
 
+use super::file_list::PathLookup;
 use super::pieces::Piece;
 use super::shell::{self, QuoteContext};
 use super::{PathPart, Placeholder, Template, TemplateSegment, ValueSelector};
@@ -66,6 +67,12 @@ impl ShellTemplate {
 
     pub fn template(&self) -> &Template {
         &self.template
+    }
+
+    /// See [`Template::bind_files`].
+    #[must_use]
+    pub fn bind_files(&self, paths_of: PathLookup<'_>) -> Self {
+        Self { template: self.template.bind_files(paths_of), quote_contexts: self.quote_contexts.clone() }
     }
 
     /// Returns `true` if every value placeholder is a standalone, unquoted shell word.

@@ -6,8 +6,11 @@
 pub mod appends;
 mod interpreter;
 pub mod lint;
+mod mask;
 mod messages;
+pub mod operators;
 mod scanner;
+pub mod variables;
 pub mod words;
 
 use serde::{Deserialize, Serialize};

@@ -54,6 +54,12 @@ pub struct ValueReadOptions {
     /// Whether text above a table's header is skipped or refused. Batches before format 5 read it as rows.
     #[serde(default)]
     pub detects_preamble: bool,
+    /// Whether the CR of a CRLF is removed from the values of a plain list. Batches before format 7 keep it.
+    #[serde(default)]
+    pub accepts_crlf: bool,
+    /// Whether a row with fewer cells than the header is an error. Batches before format 7 pad it.
+    #[serde(default)]
+    pub rejects_short_rows: bool,
     /// If set, tasks run in a random order derived from this seed. Otherwise, they run in input order.
     #[serde(default)]
     pub shuffle_seed: Option<u64>,
@@ -173,7 +179,8 @@ impl RowSource {
                 Self::from_literals(values.into_iter().skip(options.skips_first_line.into()).collect(), options)
             }
             OpenedSource::Reader { name, reader, is_file } => {
-                let lines = LineReader::new(name, reader, options.delimiter.clone(), Arc::clone(warn));
+                let mut lines = LineReader::new(name, reader, options.delimiter.clone(), Arc::clone(warn));
+                lines.accepts_crlf = options.accepts_crlf;
                 let (header, rows) = Self::read_header_and_rows(lines, is_file, options)?;
                 Ok(Self { header, row_count: None, is_file, rows })
             }
@@ -195,11 +202,12 @@ impl RowSource {
             split_row(number, value.clone()).map(|cells| TableHeader::new("the values", number, &value, &cells))
         });
         let header = header.transpose()?;
-        let row_header = header.clone();
+        let (row_header, rejects_short_rows) = (header.clone(), options.rejects_short_rows);
         let rows = numbered_values.map(move |(number, value)| {
             let mut cells = split_row(number, value)?;
-            let fit_result = row_header.as_ref().map_or(Ok(None), |header| header.fit_row(&mut cells));
-            fit_result.map_err(|source| ValuesError::Argument { number, source }).map(|_| cells)
+            let fit_result =
+                row_header.as_ref().map_or(Ok(()), |header| header.fit_row(&mut cells, rejects_short_rows));
+            fit_result.map_err(|source| ValuesError::Argument { number, source }).map(|()| cells)
         });
         Ok(Self { header, row_count: Some(row_count), is_file: false, rows: Box::new(rows) })
     }
@@ -223,6 +231,7 @@ impl RowSource {
             return Ok((None, Box::new(list_reader)));
         };
         let mut table_reader = TableReader::new(lines, &options.delimiter, column_format);
+        table_reader.rejects_short_rows = options.rejects_short_rows;
         if options.skips_first_line {
             table_reader.skip_first_line()?;
         }

@@ -72,7 +72,10 @@ pub enum RowError {
         pluralize(*column_count as u64, "column")
     )]
     TooWide { column_count: usize, header_line: String, header_column_count: usize },
-    #[error("the row has {}, but the header has {header_column_count}", pluralize(*column_count as u64, "column"))]
+    #[error(
+        "the row has {}, but the header has {header_column_count}: add a separator for each empty cell",
+        pluralize(*column_count as u64, "column")
+    )]
     TooShort { column_count: usize, header_column_count: usize },
     /// The row has the wrong number of cells, and starts with `#`.
     #[error(transparent)]

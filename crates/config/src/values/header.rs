@@ -4,7 +4,7 @@
 use super::RowError;
 use crate::encoding::decode_bom;
 use crate::suggest::closest_match;
-use crate::text::{pluralize, shorten};
+use crate::text::shorten;
 
 /// Characters that mark the following braces as another tool's syntax, as in `${x}`, `%{http_code}` and `@{u}`.
 const FOREIGN_SYNTAX_PREFIXES: &[u8] = b"$%@\\";
@@ -48,23 +48,19 @@ impl TableHeader {
 
     /// Resizes a row to the width of the header.
     ///
-    /// If the row is too short, pads it with empty cells and returns a warning message. If it is too long, drops the
-    /// extra cells provided that they are empty. A non-empty extra cell is an error, because it is unclear which cell
-    /// belongs to which column.
-    pub(super) fn fit_row(&self, cells: &mut Vec<Vec<u8>>) -> Result<Option<String>, RowError> {
+    /// A short row is padded with empty cells, unless it is rejected. The extra cells of a long row are dropped if they
+    /// are empty. Otherwise they are an error, because it is unclear which cell belongs to which column.
+    pub(super) fn fit_row(&self, cells: &mut Vec<Vec<u8>>, rejects_short_rows: bool) -> Result<(), RowError> {
         let header_column_count = self.names.len();
         let column_count = cells.len();
+        if rejects_short_rows && column_count < header_column_count {
+            return Err(RowError::TooShort { column_count, header_column_count });
+        }
         if cells.iter().skip(header_column_count).any(|cell| !cell.trim_ascii().is_empty()) {
             return Err(RowError::TooWide { column_count, header_line: self.line.clone(), header_column_count });
         }
         cells.resize(header_column_count, Vec::new());
-        let warning = || {
-            format!(
-                "the row has {}, but the header has {header_column_count}, so Titan leaves the missing columns empty",
-                pluralize(column_count as u64, "column")
-            )
-        };
-        Ok((column_count < header_column_count).then(warning))
+        Ok(())
     }
 }
 
@@ -96,14 +92,10 @@ pub(crate) fn looks_like_column_name(previous_byte: Option<u8>, text: &[u8], col
             .any(|name| !name.is_empty() && normalize(&String::from_utf8_lossy(name)) == normalize(text))
 }
 
-/// Formats the error message for an unknown column, suggesting a similar name if there is one.
-pub(crate) fn unknown_column_message(column_name: &[u8], headers: &[TableHeader]) -> String {
-    let column_name = String::from_utf8_lossy(column_name);
+/// Returns the name of a column that resembles `name`.
+pub(crate) fn closest_column(name: &str, headers: &[TableHeader]) -> Option<String> {
     let names: Vec<_> = headers.iter().flat_map(TableHeader::names).map(|name| String::from_utf8_lossy(name)).collect();
-    let suggestion = closest_match(&column_name, names.iter().map(|name| &**name));
-    let suggestion =
-        suggestion.map(|suggestion| format!(": did you mean {{{}}}?", shorten(suggestion))).unwrap_or_default();
-    format!("unknown column '{}'{suggestion}", shorten(&column_name))
+    closest_match(name, names.iter().map(|name| &**name)).map(shorten)
 }
 
 /// Formats the hint for an unknown column. It quotes the headers and explains how to write literal braces.
@@ -159,7 +151,7 @@ mod tests {
 
     #[test]
     fn unknown_column_error_suggests_name_and_quotes_header() {
-        assert_eq!(unknown_column_message(b"name", &[header("x,Name")]), "unknown column 'name': did you mean {Name}?");
+        assert_eq!(closest_column("name", &[header("x,Name")]).unwrap(), "Name");
         assert!(
             unknown_column_hint(b"id", &[header("id;rate")])
                 .starts_with("the first line of t.csv is 'id;rate' (use --colsep ';'")

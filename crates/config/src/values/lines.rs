@@ -14,7 +14,7 @@ use crate::as_text;
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ValueDelimiter {
-    /// LF only. Values are raw bytes, so a preceding CR is part of the value.
+    /// LF. A CR inside a line is part of the value.
     #[default]
     Newline,
     /// LF, CRLF or a lone CR.
@@ -92,7 +92,8 @@ pub(super) struct LineReader {
     pub(super) line_number: u64,
     /// Whether the previous line ended in CR. If so, a following LF is part of the same line ending.
     is_after_cr: bool,
-    has_warned_crlf: bool,
+    /// Whether CRLF ends a value too, if the delimiter is [`ValueDelimiter::Newline`].
+    pub(super) accepts_crlf: bool,
     /// Whether another of a table's first lines has arrived, so that reading it does not block.
     pub(super) has_buffered_line: bool,
 }
@@ -111,7 +112,7 @@ impl LineReader {
             delimiter,
             line_number: 0,
             is_after_cr: false,
-            has_warned_crlf: false,
+            accepts_crlf: false,
             has_buffered_line: false,
         }
     }
@@ -133,8 +134,11 @@ impl LineReader {
             ValueDelimiter::Text(delimiter) => read_until(&mut self.reader, delimiter),
         };
         let next_value = next_value.map_err(|source| ValuesError::Read { name: self.source_name.clone(), source })?;
-        let Some((value, is_terminated)) = next_value else { return Ok(None) };
+        let Some((mut value, is_terminated)) = next_value else { return Ok(None) };
         self.validate(&value, is_terminated)?;
+        if self.accepts_crlf && self.delimiter == ValueDelimiter::Newline {
+            value.pop_if(|byte| *byte == b'\r');
+        }
         Ok(Some(value))
     }
 
@@ -170,7 +174,7 @@ impl LineReader {
     }
 
     /// Rejects a value that cannot be passed to a task, or that indicates an unsupported input format.
-    fn validate(&mut self, value: &[u8], is_terminated: bool) -> Result<(), ValuesError> {
+    fn validate(&self, value: &[u8], is_terminated: bool) -> Result<(), ValuesError> {
         let starts_with = |signature: &[u8]| self.line_number == 1 && value.starts_with(signature);
         if let Some((_, decompressor)) = COMPRESSION_SIGNATURES.iter().find(|(signature, _)| starts_with(signature)) {
             return Err(ValuesError::Compressed { name: self.source_name.clone(), decompressor });
@@ -190,12 +194,6 @@ impl LineReader {
         }
         if value.len() > MAX_VALUE_BYTES {
             return Err(self.error_at(self.line_number, RowError::TooLong));
-        }
-        if is_newline_delimited && value.last() == Some(&b'\r') && !self.has_warned_crlf {
-            self.has_warned_crlf = true;
-            let warning =
-                "the line ends in CRLF, so the value ends in a carriage return; to remove it, use -d '\\r\\n'";
-            self.warn_at(self.line_number, warning);
         }
         Ok(())
     }

@@ -241,7 +241,10 @@ mod tests {
             ("a,b\n\"1,2\n", "s.csv, line 2: unbalanced double quotes"),
             ("June run\na;b\n1;2\n", "s.csv, line 1: 'June run' looks like a title"),
             ("# note\na,b,c\n1,2,3\n3\n", "s.csv, line 4: the row has 1 column, but the header has 3"),
-            ("a,b\n1,2\n# note\n", "s.csv, line 3: the row has 1 column, but the header has 2; to skip rows with"),
+            (
+                "a,b\n1,2\n# note\n",
+                "s.csv, line 3: the row has 1 column, but the header has 2: add a separator for each empty cell; to skip rows with",
+            ),
             ("\n", "s.csv is empty"),
         ] {
             let error = parse(contents).unwrap_err().to_string();

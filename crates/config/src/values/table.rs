@@ -40,11 +40,12 @@ pub(super) struct TableReader {
     layout: TableLayout,
     splitter: CellSplitter,
     header: Option<TableHeader>,
-    /// Whether a warning about a row with too few cells has been issued. Each table gets at most one.
+    /// Whether a warning about the separator has been issued. Each table gets at most one.
     has_warned: bool,
     has_failed: bool,
-    /// Whether a short row or a doubtful title is an error instead of a warning.
+    /// Whether a doubtful title is an error instead of a warning.
     is_strict: bool,
+    pub(super) rejects_short_rows: bool,
     /// What the rows to skip start with. It does not apply to the first row, which may be a header such as `#CHROM`.
     comment_mark: Option<Vec<u8>>,
     has_read_row: bool,
@@ -63,6 +64,7 @@ impl TableReader {
             has_warned: false,
             has_failed: false,
             is_strict: false,
+            rejects_short_rows: true,
             comment_mark: None,
             has_read_row: false,
         }
@@ -249,17 +251,7 @@ impl TableReader {
             let error = if line.starts_with(b"#") { RowError::InComment(Box::new(error)) } else { error };
             self.line_reader.error_at(line_number, error)
         };
-        if self.is_strict && cells.len() < header.names().len() {
-            let error = RowError::TooShort { column_count: cells.len(), header_column_count: header.names().len() };
-            return Err(to_error(error));
-        }
-        let warning = header.fit_row(&mut cells).map_err(to_error)?;
-        if let Some(warning) = warning
-            && !self.has_warned
-        {
-            self.has_warned = true;
-            self.line_reader.warn_at(line_number, &warning);
-        }
+        header.fit_row(&mut cells, self.rejects_short_rows).map_err(to_error)?;
         Ok(Some(cells))
     }
 }
@@ -417,7 +409,13 @@ mod tests {
 
     #[test]
     fn rows_are_fitted_to_header_width() {
+        let mut table = table_from_bytes(b"x,y\n1\n", comma_separated());
+        table.read_header(true).unwrap();
+        assert!(table.next().unwrap().unwrap_err().to_string().starts_with("t, line 2: the row has 1 column"));
+
         let mut table = table_from_bytes(b"x,y\n1\n1,2,,\n1,2,3\n", comma_separated());
+        // As in a batch that was stored before format 7.
+        table.rejects_short_rows = false;
         assert_eq!(table.read_header(true).unwrap().unwrap().names(), [b"x", b"y"]);
         assert_eq!(table.next().unwrap().unwrap(), [&b"1"[..], b""]);
         assert_eq!(table.next().unwrap().unwrap(), [b"1", b"2"]);

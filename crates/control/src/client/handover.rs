@@ -7,6 +7,7 @@
 //!
 //! The handover lock is held throughout. If it is released before step 4, the paused manager resumes automatically.
 
+use std::collections::BTreeSet;
 use std::collections::HashSet;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -424,9 +425,15 @@ impl PreparedHandover {
     ) -> Result<Vec<UploadEntry>, Error> {
         let mut batch = self.specification.batch.clone();
         batch.apply_updates(&recovered);
+        // The retry below withdraws the outputs of failed tasks, which their successors need if there is no retry.
+        let mut files_without_retry = BTreeSet::new();
+        if batch.jobs.iter().any(|job| !job.always_outputs.is_empty()) {
+            files_without_retry = inputs::for_unfinished_tasks(&batch, &mut recovered).files;
+        }
         // Include failed tasks, because the user may retry them on the hosts.
         recovered.prepare_resume(true);
         let mut inputs = inputs::for_unfinished_tasks(&batch, &mut recovered);
+        inputs.files.append(&mut files_without_retry);
         drop(recovered);
         if let Some(error) = inputs.symlink_error.take() {
             return Err(error.into());

@@ -123,8 +123,9 @@ pub(super) async fn recover(
     // Delivering results to the user is the job of a downloading client, not of this manager. So mark finished tasks as
     // reported, unless later jobs need their results.
     let upstream_jobs = &batch.jobs_with_consumed_outputs() - &work_files::spent_jobs(&batch, &state);
-    let needed_tasks: BTreeSet<TaskId> =
-        state.unreported_completions().filter(|task| upstream_jobs.contains(&task.job)).collect();
+    let has_failure_outputs = |task: &TaskId| !batch.jobs[task.job.0 as usize].always_outputs.is_empty();
+    let tasks_with_outputs = state.unreported_completions().chain(state.unreported_tasks().filter(has_failure_outputs));
+    let needed_tasks: BTreeSet<TaskId> = tasks_with_outputs.filter(|task| upstream_jobs.contains(&task.job)).collect();
     for task in state.unreported_tasks().filter(|task| !needed_tasks.contains(task)).collect::<Vec<_>>() {
         state.apply(JournalEntry::TaskReported { task }, true);
     }

@@ -153,6 +153,12 @@ impl<'a> BatchCore<'a> {
             let event = self.queued_events.pop_front().or_else(|| self.backpressure_event())?;
             let mut effects = Vec::from(std::mem::take(&mut self.queued_effects));
             self.manager.handle(now, event, &mut effects);
+            // A successor's start does not wait for the journal, so it would overtake the delivery of a failure.
+            for effect in &effects {
+                if let ManagerEffect::Deliver(outcome) = effect {
+                    self.sinks.announce(outcome);
+                }
+            }
             self.queued_effects = effects.into();
         }
     }
@@ -262,7 +268,10 @@ impl<'a> BatchCore<'a> {
                 }
             }
             IoProgress::Sink(SinkEvent::Committed { task, result }) => self.on_outputs_committed(task, result),
-            IoProgress::Sink(SinkEvent::BacklogChanged) => {}
+            IoProgress::Sink(SinkEvent::FailureCommitted { result: Err(error), .. }) => {
+                self.report.task_write_error.get_or_insert(error);
+            }
+            IoProgress::Sink(SinkEvent::BacklogChanged | SinkEvent::FailureCommitted { .. }) => {}
             IoProgress::Sink(SinkEvent::Stalled(error)) => self.record_delivery_error(error),
             IoProgress::Sink(SinkEvent::Reopened(task)) => self.push_event(ManagerEvent::Reopened { task }),
             IoProgress::Sink(SinkEvent::Exited(result)) => {

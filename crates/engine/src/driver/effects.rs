@@ -3,6 +3,7 @@
 //!
 //! Before an attempt of a command is sent to its agent, it is *staged*: its input files are listed and hashed.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use titan_manager::journal::TimelineEvent;
@@ -98,7 +99,7 @@ impl BatchDriver<'_> {
         }
     }
 
-    fn dispatch_staged(&mut self, staged: StagedAttempt) {
+    pub(super) fn dispatch_staged(&mut self, staged: StagedAttempt) {
         let StagedAttempt { worker, attempt, task, signature, prepared_start } = staged;
         match prepared_start {
             Ok(prepared) => {
@@ -274,9 +275,7 @@ impl BatchDriver<'_> {
                 command.is_unbuffered = self.staging.is_line_buffered;
                 let request =
                     StagingRequest { worker, is_local, has_single_slot, attempt, task, attempt_count, command };
-                if let Some(staged) = self.staging.stage(request, &**job_tasks) {
-                    self.dispatch_staged(staged);
-                }
+                self.stage_or_hold(request, Arc::clone(job_tasks));
             }
             payload => match job_tasks.files(task.index).map(|_| job_tasks.signature(task.index)) {
                 Ok(signature) => {

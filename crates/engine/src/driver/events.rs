@@ -49,6 +49,9 @@ impl BatchDriver<'_> {
             self.core.sinks.lift_backlog_limits();
             self.core.push_event(ManagerEvent::Halt);
         }
+        if let IoProgress::Sink(SinkEvent::FailureCommitted { .. }) = &progress {
+            self.release_held_reads();
+        }
         // The task whose output files could not be committed, and whether the cause is likely to affect other tasks.
         let failed_commit = match &progress {
             IoProgress::Sink(SinkEvent::Committed { task, result: Err(error) }) => {

@@ -31,6 +31,9 @@ impl BatchDriver<'_> {
         if !self.core.manager.needs_rows(job) {
             return;
         }
+        if self.core.sinks.has_uncommitted_failures() {
+            return self.staging.held.fan_outs.push(job);
+        }
         let is_first_read = self.inputs.row_reads.jobs.insert(job);
         if !is_first_read {
             return;

@@ -204,6 +204,7 @@ impl<'a> JournalFollower<'a> {
                 }
                 JournalEntry::ManagerStarted { .. }
                 | JournalEntry::MoreJobs(_)
+                | JournalEntry::LocaleChosen { .. }
                 | JournalEntry::TaskIdentified { .. }
                 | JournalEntry::TaskFingerprinted { .. }
                 | JournalEntry::TaskSigned { .. }

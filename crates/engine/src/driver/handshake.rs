@@ -93,14 +93,9 @@ pub async fn read_hello(link: &mut AgentLink) -> Result<(Hello, FrameDecoder), L
 
 /// Returns warnings about an agent's environment.
 pub(crate) fn environment_warnings(environment: &HostEnvironment, lease: Duration, is_local: bool) -> Vec<String> {
-    // `locale_fallback` holds the substitute locale, a space, and the missing locales.
-    let locale_warning =
-        environment.locale_fallback.as_ref().and_then(|locale| locale.split_once(' ')).map(|(fallback, missing)| {
-            format!(
-                "locale {missing} is not installed, so tasks use {fallback} (to use the same locale on all hosts, set \
-                 LC_ALL=C.UTF-8 with --env, or with 'env' in a batch file)"
-            )
-        });
+    let locale_warning = environment.missing_locales().map(|(fallback, missing)| {
+        format!("locale {missing} is not installed, so tasks use {fallback} (to choose another, set LC_ALL with --env)")
+    });
     // No warning is needed for the local host, where the same logout also kills Titan.
     let logout_warning = environment.logout_kill_delay.filter(|delay| !is_local && *delay < lease).map(|delay| {
         let delay_text = if delay.is_zero() { "immediately".to_owned() } else { format!("{} s", delay.as_secs_f32()) };

@@ -15,7 +15,7 @@ use titan_project::files::contents::InputHasher;
 use titan_project::files::{SharedVersionIndex, TaskFiles};
 use titan_project::reads::ProjectScope;
 use titan_project::reuse::TaskSignature;
-use titan_project::staging::{Attempt, FileSet, InputStager};
+use titan_project::staging::{Attempt, FileSet, InputStager, StagedInputs};
 use titan_proto::command::CommandTask;
 use titan_proto::id::{AttemptId, TaskId};
 use titan_proto::message::{TaskPayload, ToAgent};
@@ -26,6 +26,7 @@ use titan_store::dir::BatchDir;
 use titan_system::boxed;
 use tokio::sync::{mpsc, oneshot};
 
+use super::failure_outputs::HeldReads;
 use crate::tasks::rows::{self, FanOutError, NewRows};
 use crate::tasks::{JobTasks, TaskError};
 use read_queue::ReadQueue;
@@ -37,6 +38,7 @@ pub(crate) struct TaskStaging {
     /// Whether the user sees each line of output at once.
     pub(crate) is_line_buffered: bool,
     reads: ReadQueue,
+    pub(super) held: HeldReads,
     /// Attempts that have not been sent to their workers yet.
     pending: BTreeMap<AttemptId, WorkerId>,
     /// Holds one item per attempt, so the manager's limit on the attempts of each worker bounds it.
@@ -88,6 +90,8 @@ impl StagingRequest {
         command.optional_outputs = optional_outputs.map(|(index, _)| index).collect();
         let updated_outputs = (0..).zip(&files.outputs).filter(|(_, output)| files.may_leave_unchanged(output));
         command.updated_outputs = updated_outputs.map(|(index, _)| index).collect();
+        let failure_outputs = files.outputs.iter().filter(|output| output.is_always);
+        command.failure_outputs = failure_outputs.map(|output| output.pattern.clone()).collect();
         command.dangling_links = file_sets.iter().flat_map(|(_, listing)| listing.dangling_links.clone()).collect();
         let message = ToAgent::Start { attempt, task, attempt_count, payload: TaskPayload::Command(command) };
         Box::new(PreparedStart { message, file_sets, output_check: OutputCheck::new(files) })
@@ -102,6 +106,7 @@ impl TaskStaging {
             checkpoints: Checkpoints::new(directory.path()),
             is_line_buffered: batch.output.mode.is_live(),
             reads: ReadQueue::new(Arc::clone(directory.system()), titan_platform::machine::cores().max(1)),
+            held: HeldReads::default(),
             pending: BTreeMap::new(),
             staged_rx,
             staged_tx,
@@ -111,7 +116,7 @@ impl TaskStaging {
 
     /// Starts staging an attempt. Returns the result immediately if there are no files to read and no earlier attempt
     /// to wait for. Otherwise [`TaskStaging::next`] returns it later.
-    pub(crate) fn stage(&mut self, request: StagingRequest, tasks: &dyn JobTasks) -> Option<StagedAttempt> {
+    pub(crate) fn stage(&mut self, mut request: StagingRequest, tasks: &Arc<dyn JobTasks>) -> Option<StagedAttempt> {
         let StagingRequest { worker, has_single_slot, attempt, task, .. } = request;
         let mut signature =
             tasks.signature(task.index).map(|signature| self.stager.with_environment(task.job, signature));
@@ -131,7 +136,7 @@ impl TaskStaging {
             self.spawn(attempt, worker, /* is_ordered */ true, future::ready(staged));
             return None;
         }
-        let stager = Arc::clone(&self.stager);
+        let (stager, tasks) = (Arc::clone(&self.stager), Arc::clone(tasks));
         let is_row_read_on_leader =
             matches!(stager.scope(), ProjectScope::UploadedCopy) && tasks.deferred_array().is_some();
         let receives_files = files.receives_files() || checkpoint_archive.is_some();
@@ -140,7 +145,12 @@ impl TaskStaging {
             let attempt =
                 Attempt { id: attempt, count: request.attempt_count, is_local: request.is_local, checkpoint_archive };
             let prepared_start = match stager.stage(task, &files, &attempt, signature.as_mut()) {
-                Ok(file_sets) => Ok(request.into_start(&files, file_sets)),
+                Ok(StagedInputs { file_sets, lists }) => {
+                    if !lists.is_empty() {
+                        tasks.set_input_lists(task.index, &lists, &mut request.command);
+                    }
+                    Ok(request.into_start(&files, file_sets))
+                }
                 Err(error) if is_row_read_on_leader => Err(error.on_leader().into()),
                 Err(error) => Err(error.into()),
             };
@@ -213,6 +223,11 @@ impl TaskStaging {
     /// Like [`Self::next`], but does not wait.
     pub(crate) fn try_next(&mut self) -> Option<StagedAttempt> {
         self.staged_rx.try_recv().ok()
+    }
+
+    /// Makes an attempt that is staged later count as not sent yet.
+    pub(super) fn reserve(&mut self, request: &StagingRequest) {
+        self.pending.insert(request.attempt, request.worker);
     }
 
     /// Withdraws an attempt. Returns true if it had not been sent to its worker yet.

@@ -30,6 +30,7 @@ use super::allocations::HostDemand;
 use super::backoff::{RelaunchBackoff, RelaunchPolicy};
 use super::clock::DriverClock;
 use super::handshake::{CLOSE_TIMEOUT, LaunchedAgent, new_session_id, shut_down_agent};
+use super::locale::LocaleAgreement;
 use super::messages::HostEvent;
 use super::notification::Notification;
 use super::session::{INITIAL_RECONNECT_DELAY, SessionOutcome};
@@ -45,6 +46,7 @@ pub(crate) struct SupervisorContext {
     pub journal: BatchJournal,
     pub checkpoints: Checkpoints,
     pub ack_gate: AckGate,
+    pub locale: LocaleAgreement,
     pub throttle: ReadThrottle,
     pub shared_uploads: SharedUploads,
     pub clock: DriverClock,
@@ -150,6 +152,7 @@ impl HostSupervisor {
             let outcome = match launch_result {
                 Ok(agent) => self.serve_agent(agent, &mut backoff).await,
                 Err(error) => {
+                    self.context.locale.stop_awaiting(self.id);
                     backoff.on_launch_failed();
                     SessionOutcome::Lost(error, None)
                 }
@@ -248,13 +251,25 @@ impl HostSupervisor {
             let mut agent = self.launch(&deadline).await?;
             let Hello { session, epoch, .. } = agent.hello;
             if session.is_none() || epoch < self.context.epoch || session == unjoined_session {
-                return Ok(agent);
+                return self.check_locale(agent).await;
             }
             // An agent exits when a manager names a different session without adopting the agent's attempts.
             let hello = self.build_reply_hello(new_session_id(), 0, false);
             let _ = agent.link.writer.write_all(&hello.encode()).await;
             let _ = deadline.run(agent.link.guard.wait_until_closed()).await;
         }
+    }
+
+    /// Shuts the agent down if its tasks would not have the batch's locale.
+    async fn check_locale(&self, agent: LaunchedAgent) -> Result<LaunchedAgent, LaunchError> {
+        let SupervisorContext { launch_context, locale, journal, .. } = &*self.context;
+        let (Some(requested), false) = (&launch_context.locale, self.is_retired) else { return Ok(agent) };
+        let provided = requested.as_provided_by(&agent.hello.environment);
+        if let Err(error) = locale.admit(self.id, requested, provided, &self.host.env, journal).await {
+            self.shut_down(agent).await;
+            return Err(error);
+        }
+        Ok(agent)
     }
 
     pub(super) fn allocator(&self) -> Option<&dyn Allocator> {

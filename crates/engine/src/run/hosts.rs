@@ -28,12 +28,14 @@ use crate::driver::additions::HostAdditions;
 use crate::driver::allocations::AllocationPools;
 use crate::driver::clock::DriverClock;
 use crate::driver::connection::fits_in_message;
+use crate::driver::locale::LocaleAgreement;
 use crate::driver::messages::HostEvent;
 use crate::driver::supervisor::{HostSupervisor, SupervisorContext};
 use crate::driver::throttle::ReadThrottle;
 use crate::driver::upload_turns::SharedUploads;
 use crate::sinks::LiveBacklog;
 use crate::tasks::spec::{PreparedJob, PreparedTasks, workdir};
+use titan_launch::TaskLocale;
 
 /// Lower bound on how long the manager waits for hosts to connect, unless the user sets that timeout.
 const MIN_HOST_WAIT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -124,8 +126,10 @@ impl<'a> PreparedBatch<'a> {
         let journal = self.directory.journal().clone();
         let cluster = &self.batch.cluster;
         let new_launch_context = self.launch_context_factory();
+        let permanent_hosts = cluster.hosts.iter().filter(|host| host.pool().is_none()).map(|host| self.host_id(host));
         let shared_context = Arc::new(SupervisorContext {
             launch_context: new_launch_context(cluster, "")?,
+            locale: LocaleAgreement::new(self.chosen_locale(), permanent_hosts.collect(), &self.batch.jobs),
             throttle: ReadThrottle::new(live_backlog, self.scheduler.heartbeat, self.scheduler.lease),
             shared_uploads: SharedUploads::default(),
             ack_gate: AckGate { commit_status: journal.commit_status(), is_paused: pause_tx.subscribe() },
@@ -203,6 +207,11 @@ impl<'a> PreparedBatch<'a> {
         Ok(DriverHosts { host_additions, supervisors, allocations, pause_tx, stop_tx })
     }
 
+    /// Returns the locale that an earlier manager has chosen for the tasks.
+    fn chosen_locale(&self) -> Option<TaskLocale> {
+        self.recovered.locale.clone().map(TaskLocale::from)
+    }
+
     /// Returns a function that creates the launch context for a cluster. Its second argument is a suffix that makes the
     /// context's name unique.
     fn launch_context_factory(&self) -> impl Fn(&Cluster, &str) -> Result<Arc<LaunchContext>, Error> + use<'a> {
@@ -211,6 +220,7 @@ impl<'a> PreparedBatch<'a> {
         let lease = self.scheduler.lease;
         let transport = Arc::clone(&self.options.transport);
         let has_commands = self.jobs.iter().any(|job| matches!(job.spec.work, JobPayload::Command(_)));
+        let chosen_locale = self.chosen_locale();
         move |cluster, suffix| {
             // The name includes the process ID to avoid a collision with the SSH control directory of a killed titan
             // process, whose cleanup script may still be removing that directory.
@@ -221,7 +231,7 @@ impl<'a> PreparedBatch<'a> {
                 directory.path(),
             );
             Ok(Arc::new(LaunchContext {
-                locale: if has_commands { context.locale } else { None },
+                locale: if has_commands { chosen_locale.clone().or(context.locale) } else { None },
                 working_dir: unless_current_dir(&batch.working_dir),
                 lease,
                 ..context

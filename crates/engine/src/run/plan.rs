@@ -16,12 +16,12 @@ use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
 
-use titan_config::Error;
 use titan_config::text::pluralize;
 use titan_config::values::combine::ValueRow;
+use titan_config::{Diagnostic, Error};
 use titan_project::reuse::{RerunReason, Reuse};
 use titan_proto::id::{JobId, TaskId};
-use titan_spec::batch::BatchKind;
+use titan_spec::batch::{BatchKind, ReusePolicy};
 use tokio::sync::oneshot;
 
 use super::PreparedBatch;
@@ -44,6 +44,23 @@ pub enum Prediction {
     DependsOnVenv,
     /// The versions of the conda packages are known only once the hosts are.
     DependsOnConda,
+}
+
+#[derive(Debug, thiserror::Error)]
+#[error("--accept: cannot accept {task}: {}", match prediction {
+    Prediction::WillRun(reason) => reason.to_string(),
+    Prediction::WillFail(reason) => reason.clone(),
+    _ => "its inputs are not known yet".to_owned(),
+})]
+pub struct AcceptError {
+    task: String,
+    prediction: Prediction,
+}
+
+impl Diagnostic for AcceptError {
+    fn hint(&self) -> Option<String> {
+        Some("nothing was recorded; create the files first, or accept single tasks with --accept JOB:N".to_owned())
+    }
 }
 
 #[derive(Debug, Clone, Copy, Default)]
@@ -105,9 +122,25 @@ impl PreparedBatch<'_> {
         unreachable!("each pass needs more tasks than the one before")
     }
 
+    /// Fails unless the plan has a result for every task of the jobs that `--accept` names.
+    pub fn check_accepted(&self, plan: &Plan) -> Result<(), AcceptError> {
+        for ((id, job), job_plan) in (0..).map(JobId).zip(&self.batch.jobs).zip(&plan.jobs) {
+            let mut rows = (0..).zip(&job_plan.predictions);
+            let first_unaccepted = rows.find(|(_, prediction)| **prediction != Prediction::Reused);
+            if let (ReusePolicy::Accepted, Some((row, prediction))) = (job.reuse, first_unaccepted) {
+                let task = TaskId { job: id, index: row * self.jobs[id.0 as usize].spec.group_size };
+                return Err(AcceptError {
+                    task: self.naming.group_id(task).to_string(),
+                    prediction: prediction.clone(),
+                });
+            }
+        }
+        Ok(())
+    }
+
     /// Returns one line for each job that is certain to run, with the reason for its first task.
     pub fn explain(&self, plan: &Plan) -> Vec<String> {
-        let is_new_file = self.reuse.is_record_empty();
+        let is_new_file = self.reuse.is_record_empty() && plan.reused.is_empty();
         // The record stays empty if all tasks depend on a service, and then the next run needs the real reason.
         let mut depends_on_service = false;
         let mut lines = Vec::new();

@@ -14,6 +14,7 @@ use titan_fs::{create_private_dir_all, sync, write_private_file};
 use titan_manager::journal::{CommittedFile, JournalEntry, OutputNoteKind, RecoveredState};
 use titan_manager::{TaskLifecycle, TaskOutcome};
 use titan_project::commit::{CommitOutcome, Committer};
+use titan_project::files::check::OutputCheck;
 use titan_project::reads::ProjectScope;
 use titan_project::reuse::ReuseCache;
 use titan_proto::files::LocalPath;
@@ -307,6 +308,25 @@ impl JobSink for CommandSink {
         self.committer.publish_and_journal(task, &commit_outcome);
         self.committed_paths.insert(task.index, file_paths(&commit_outcome.files));
         Ok(collision_message)
+    }
+
+    fn has_failure_outputs(&self) -> bool {
+        self.tasks.has_failure_outputs()
+    }
+
+    fn commit_failure(&mut self, task: TaskId) -> io::Result<()> {
+        let task_files = self.tasks.declared_files(task.index).unwrap_or_default().after_failure();
+        // The result of a failed attempt has not been validated. It may have been cut off amid the other outputs, and
+        // `titan fetch` then gets the files from the host.
+        let Some((mut check, mut result)) = OutputCheck::new(&task_files).zip(self.spool.open(task)?) else {
+            return Ok(());
+        };
+        io::copy(&mut result, &mut check)?;
+        let (Ok(()), Some(mut result)) = (check.finish(), self.spool.open(task)?) else { return Ok(()) };
+        let outcome = self.committer.commit_command_result(task, &mut result, &task_files)?;
+        self.committer.publish_and_journal(task, &outcome);
+        self.committed_paths.insert(task.index, file_paths(&outcome.files));
+        Ok(())
     }
 
     fn on_task_finished(

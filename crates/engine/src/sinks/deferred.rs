@@ -34,6 +34,14 @@ impl JobSink for DeferredSink {
         self.file_sink.as_mut().map_or(Ok(None), |sink| sink.commit(task))
     }
 
+    fn has_failure_outputs(&self) -> bool {
+        self.file_sink.as_ref().is_some_and(|sink| sink.has_failure_outputs())
+    }
+
+    fn commit_failure(&mut self, task: TaskId) -> io::Result<()> {
+        self.file_sink.as_mut().map_or(Ok(()), |sink| sink.commit_failure(task))
+    }
+
     fn on_task_finished(
         &mut self,
         outcome: TaskOutcome,

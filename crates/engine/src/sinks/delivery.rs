@@ -148,6 +148,10 @@ impl DeliveryLoop {
                 self.update_backlog(|backlog| backlog.remove(task));
                 let _ = self.events.send(SinkEvent::Committed { task, result });
             }
+            SinkCommand::CommitFailure(task) => {
+                let result = self.sinks[task.job.0 as usize].commit_failure(task);
+                let _ = self.events.send(SinkEvent::FailureCommitted { task, result });
+            }
             SinkCommand::TaskFinished(outcome, at_ms) => {
                 let task = outcome.task;
                 self.sinks[task.job.0 as usize].on_task_finished(outcome, at_ms, &mut *self.reporter)?;

@@ -30,6 +30,7 @@ pub mod print;
 pub mod record;
 pub(crate) mod retryable;
 
+use std::collections::BTreeSet;
 use std::future;
 use std::io::{self, Write};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -37,7 +38,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use kernels::{PreviewPatch, SinkReport};
-use titan_manager::{Backpressure, TaskOutcome};
+use titan_manager::{Backpressure, TaskLifecycle, TaskOutcome};
 use titan_platform::sync::lock;
 use titan_proto::id::{AttemptId, TaskId};
 use titan_store::dir::BatchDir;
@@ -103,6 +104,16 @@ pub(crate) trait JobSink: Send {
         Ok(None)
     }
 
+    /// Returns true if the job has outputs that are committed even if a task fails.
+    fn has_failure_outputs(&self) -> bool {
+        false
+    }
+
+    /// Moves those outputs of a failed task to their destinations. Called before [`JobSink::on_task_finished`].
+    fn commit_failure(&mut self, _task: TaskId) -> io::Result<()> {
+        Ok(())
+    }
+
     /// Handles a task that finished at `at_ms`, in milliseconds since the Unix epoch. An error aborts the batch.
     fn on_task_finished(
         &mut self,
@@ -141,6 +152,8 @@ pub(crate) enum SinkCommand {
     PollLiveOutput,
     /// Commit the output files of a task that has succeeded.
     Commit(TaskId),
+    /// Commit the `always` outputs of a task that has failed.
+    CommitFailure(TaskId),
     /// A task finished at the given time, in milliseconds since the Unix epoch. Its result is in the spool.
     TaskFinished(TaskOutcome, u64),
     /// Like [`Self::TaskFinished`], for each of these tasks.
@@ -166,6 +179,8 @@ pub(crate) struct FinishOptions {
 pub(crate) enum SinkEvent {
     /// The result of [`JobSink::commit`].
     Committed { task: TaskId, result: io::Result<Option<String>> },
+    /// The result of [`JobSink::commit_failure`].
+    FailureCommitted { task: TaskId, result: io::Result<()> },
     /// The previous result of a reopened task has been removed.
     Reopened(TaskId),
     /// [`SinkThread::backpressure`] may have changed.
@@ -206,6 +221,10 @@ pub(crate) struct SinkThread {
     events: mpsc::UnboundedReceiver<SinkEvent>,
     /// True if output is printed live, that is, while the attempts are still running.
     is_live: bool,
+    /// For each job, [`JobSink::has_failure_outputs`].
+    has_failure_outputs: Vec<bool>,
+    /// The failed tasks whose `always` outputs are yet to be committed.
+    uncommitted_failures: BTreeSet<TaskId>,
     spool: Spool,
     shared: Arc<SinkThreadShared>,
     /// See [`ResultReporter::can_deliver_later`].
@@ -228,10 +247,21 @@ impl SinkThread {
         let can_deliver_later = reporter.can_deliver_later();
         let backlog = limits.map(|limits| Mutex::new(OutputBacklog::new(limits)));
         let shared = Arc::new(SinkThreadShared { backlog, is_stopped: false.into(), is_output_complete: false.into() });
+        let has_failure_outputs = sinks.iter().map(|sink| sink.has_failure_outputs()).collect();
         let delivery =
             DeliveryLoop::new(sinks, reporter, printer, directory.spool(), Arc::clone(&shared), event_sender);
         directory.system().spawn_thread("sink", Box::pin(delivery.run(command_receiver)))?;
-        Ok(Self { commands, outbox: Vec::new(), events, is_live, spool: directory.spool(), shared, can_deliver_later })
+        Ok(Self {
+            commands,
+            outbox: Vec::new(),
+            events,
+            is_live,
+            has_failure_outputs,
+            uncommitted_failures: BTreeSet::new(),
+            spool: directory.spool(),
+            shared,
+            can_deliver_later,
+        })
     }
 
     /// Returns true if the output of tasks is printed.
@@ -289,7 +319,25 @@ impl SinkThread {
         {
             self.add_to_backlog(task);
         }
+        if let SinkCommand::TaskFinished(outcome, _) = &command
+            && self.uncommitted_failures.contains(&outcome.task)
+        {
+            self.outbox.push(SinkCommand::CommitFailure(outcome.task));
+        }
         self.outbox.push(command);
+    }
+
+    /// Takes note of an outcome that will be queued once it is journaled.
+    pub(crate) fn announce(&mut self, outcome: &TaskOutcome) {
+        let TaskOutcome { task, state, has_result, .. } = *outcome;
+        if state == TaskLifecycle::Failed && has_result && self.has_failure_outputs[task.job.0 as usize] {
+            self.uncommitted_failures.insert(task);
+        }
+    }
+
+    /// Returns true from the failure of a task until its `always` outputs are committed.
+    pub(crate) fn has_uncommitted_failures(&self) -> bool {
+        !self.uncommitted_failures.is_empty()
     }
 
     /// Sends the queued commands to the sink thread.
@@ -330,10 +378,11 @@ impl SinkThread {
     /// Waits for the thread's next event. Never returns if the thread has panicked, because the panic terminates the
     /// process.
     pub(crate) async fn next_event(&mut self) -> SinkEvent {
-        match self.events.recv().await {
-            Some(event) => event,
-            None => future::pending().await,
+        let Some(event) = self.events.recv().await else { return future::pending().await };
+        if let SinkEvent::FailureCommitted { task, .. } = &event {
+            self.uncommitted_failures.remove(task);
         }
+        event
     }
 }
 

@@ -11,11 +11,13 @@ use titan_project::reuse::TaskSignature;
 use titan_proto::command::{CheckpointConfig, CommandArg, CommandTask, Secret};
 use titan_proto::files::TaskPath;
 use titan_proto::message::TaskPayload;
-use titan_spec::batch::command_line::command_line;
+use titan_spec::batch::command_line::{command_line, command_summary};
 use titan_spec::batch::deferred::DeferredArray;
+use titan_spec::batch::file_lists::InputLists;
 use titan_spec::batch::reads::{ChunkPosition, TaskChunk};
+use titan_spec::batch::scripts::split_long_script;
 use titan_spec::batch::translate::TaskCommand;
-use titan_spec::batch::{Job, JobValues, Read, StdinSpec, TaskArray, Workdir};
+use titan_spec::batch::{Job, JobValues, Read, RunSpec, StdinSpec, TaskArray, Workdir};
 use titan_spec::paths::{DeclaredInput, DeclaredOutput};
 
 use super::signature::Signer;
@@ -31,6 +33,7 @@ pub struct CommandTasks {
     pub(crate) values: TaskValues,
     /// True if each task runs in its own scratch directory.
     pub(crate) runs_in_scratch: bool,
+    pub(crate) has_remote_hosts: bool,
     /// Only the tasks of an array have signatures, because a later batch cannot recognize those of other jobs.
     pub(super) signer: Option<Signer>,
     /// The directory that a relative workdir is resolved against. `None` if the host resolves it.
@@ -122,6 +125,19 @@ impl CommandTasks {
         Ok(files)
     }
 
+    /// Sets the arguments and the variables of a task.
+    fn set_command(&self, command: &TaskCommand<'_>, task: &mut CommandTask) {
+        task.args = command.args();
+        // Variables without placeholders are sent once, with the job, but a task may translate their paths.
+        task.env = self.env(command, command.has_translated_paths());
+        if self.has_remote_hosts {
+            task.required_variables = self.job.variables_required_by_command(&task.args);
+        }
+        if let RunSpec::Shell(_) = self.job.run {
+            split_long_script(&mut task.args);
+        }
+    }
+
     /// Returns the environment variables that contain placeholders. If `includes_static` is true, also returns those
     /// that contain none.
     pub(super) fn env(&self, command: &TaskCommand<'_>, includes_static: bool) -> Vec<(Vec<u8>, Secret<CommandArg>)> {
@@ -157,11 +173,8 @@ impl JobTasks for CommandTasks {
         let number = self.number(index);
         let values = unreleased_values.as_deref().unwrap_or_default();
         let command = TaskCommand::new(&self.job, values, number);
-        TaskPayload::Command(Box::new(CommandTask {
-            args: if unreleased_values.is_some() { command.args() } else { Vec::new() },
+        let mut task = Box::new(CommandTask {
             number,
-            // Variables without placeholders are sent once, with the job, but a task may translate their paths.
-            env: self.env(&command, command.has_translated_paths()),
             workdir: self.workdir(values, number),
             stdin: self.stdin(values, number),
             worker_line: unreleased_values.as_ref().and_then(|_| command.worker_line()),
@@ -172,7 +185,22 @@ impl JobTasks for CommandTasks {
             }),
             // Staging fills in the rest.
             ..CommandTask::default()
-        }))
+        });
+        if unreleased_values.is_some() {
+            self.set_command(&command, &mut task);
+        }
+        TaskPayload::Command(task)
+    }
+
+    fn set_input_lists(&self, index: u32, lists: &InputLists, task: &mut CommandTask) {
+        let values = self.values(index);
+        let mut command = TaskCommand::new(&self.job, &values, self.number(index));
+        command.inputs = Some(lists);
+        self.set_command(&command, task);
+    }
+
+    fn has_failure_outputs(&self) -> bool {
+        !self.job.always_outputs.is_empty()
     }
 
     fn is_persistent(&self) -> bool {
@@ -214,7 +242,7 @@ impl JobTasks for CommandTasks {
     }
 
     fn command(&self, index: u32) -> Option<Vec<u8>> {
-        self.substitution_values(index).map(|values| self.command_line(&values, index))
+        self.substitution_values(index).map(|values| command_summary(&self.job, &values, self.number(index)))
     }
 
     fn finish_chunk(&self, index: u32) -> Option<InputChunk> {
@@ -228,7 +256,8 @@ impl JobTasks for CommandTasks {
 
     fn release(&self, index: u32) -> TaskInvocation {
         let Some(table) = self.table() else {
-            return TaskInvocation { values: self.values(index), command: self.command(index).unwrap_or_default() };
+            let command = self.substitution_values(index).map_or_default(|values| self.command_line(&values, index));
+            return TaskInvocation { values: self.values(index), command };
         };
         let values = table.take(index);
         TaskInvocation { command: self.command_line(&values, index), values }
@@ -242,17 +271,23 @@ pub fn task_files(job: &Job, values: &[Vec<u8>], number: u64, runs_in_scratch: b
     let checkpoint = job.checkpoint.as_ref().map(|checkpoint| checkpoint.expand_path(values, number)).transpose()?;
     job.check_row_paths(values, number)?;
     job.check_worker_line(values)?;
+    job.check_numbers(values)?;
+    job.check_value_script(values)?;
     if job.stdin.is_chunk() && InputChunk::from_values(values).is_none() {
         return Err(TaskError::UnknownChunk);
     }
     let mut outputs = Vec::new();
-    for output in &job.outputs {
-        outputs.extend(output.outputs(values, number, &job.derived.project_dir)?);
+    for (index, declaration) in job.outputs.iter().enumerate() {
+        for mut output in declaration.outputs(values, number, &job.derived.project_dir)? {
+            output.is_always = job.always_outputs.contains(&index);
+            outputs.push(output);
+        }
     }
     let reads = job.task_reads(values, number, &outputs, runs_in_scratch)?;
     if job.sync.is_some() && outputs.is_empty() {
         outputs.push(DeclaredOutput::all_files());
     }
     let appended_paths = if outputs.is_empty() { Vec::new() } else { job.appended_paths(values, number) };
-    Ok(TaskFiles { reads, outputs, appended_paths, checkpoint: checkpoint.map(TaskPath::new) })
+    let listed_reads = job.listed_reads(values, number);
+    Ok(TaskFiles { reads, listed_reads, outputs, appended_paths, checkpoint: checkpoint.map(TaskPath::new) })
 }

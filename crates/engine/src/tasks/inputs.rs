@@ -10,7 +10,7 @@ use titan_project::files::{InputError, OutputVersion, SharedVersionIndex, TaskFi
 use titan_project::reads::inherited::InheritedFiles;
 use titan_proto::files::LocalPath;
 use titan_proto::id::{JobId, TaskId};
-use titan_spec::batch::{Batch, Job, JobValues, StdinSpec, TaskArray};
+use titan_spec::batch::{Batch, InputSpec, Job, JobValues, PathTemplate, StdinSpec, TaskArray};
 use titan_spec::order::TaskOrder;
 
 use super::{TaskError, command};
@@ -144,8 +144,15 @@ impl<'a> InputCollector<'a> {
         let mut known_part = Cow::Borrowed(job);
         if job.values.is_deferred() {
             let Job { inputs, outputs, stdin, .. } = known_part.to_mut();
-            inputs.retain(|input| input.source().is_none_or(|path| job.values.can_expand(path)));
-            outputs.retain(|output| job.values.can_expand(output));
+            // The other declarations keep their positions, to which `{inputs.N}` and `{outputs.N}` refer.
+            for input in
+                inputs.iter_mut().filter(|input| input.source().is_some_and(|path| !job.values.can_expand(path)))
+            {
+                *input = InputSpec::Path(PathTemplate::skipped());
+            }
+            for output in outputs.iter_mut().filter(|output| !job.values.can_expand(output)) {
+                *output = PathTemplate::skipped();
+            }
             if stdin.file().is_some_and(|file| !job.values.can_expand(file)) {
                 *stdin = StdinSpec::Null;
             }

@@ -34,18 +34,22 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use serde::Serialize;
+use titan_config::templates::number_format::NotANumber;
 use titan_config::values::split::InputChunk;
 use titan_config::{Diagnostic, Error};
 use titan_project::files::{InputError, TaskFiles};
 use titan_project::reuse::TaskSignature;
 use titan_proto::codec;
+use titan_proto::command::CommandTask;
 use titan_proto::failure::{FailureKind, FailureReason};
 use titan_proto::files::BlobId;
 use titan_proto::message::TaskPayload;
-use titan_spec::batch::TaskArray;
 use titan_spec::batch::deferred::DeferredArray;
+use titan_spec::batch::file_lists::InputLists;
 use titan_spec::batch::job::CheckpointError;
 use titan_spec::batch::persistent::WorkerLineError;
+use titan_spec::batch::scripts::ScriptError;
+use titan_spec::batch::{JobOrigin, TaskArray};
 use titan_spec::paths::PathError;
 use tokio::sync::oneshot::error::RecvError;
 
@@ -58,6 +62,10 @@ pub enum TaskError {
     Checkpoint(#[from] CheckpointError),
     #[error(transparent)]
     WorkerLine(#[from] WorkerLineError),
+    #[error(transparent)]
+    NotANumber(#[from] NotANumber),
+    #[error("{0}: {hint}", hint = .0.hint_for(JobOrigin::CommandLine))]
+    Script(#[from] ScriptError),
     #[error("the position of the task's chunk is unknown")]
     UnknownChunk,
     /// The kernel rejected the options of the task's run.
@@ -89,6 +97,14 @@ pub trait JobTasks: Send + Sync {
     /// Returns the task-specific payload to send to a worker. For a command, this includes everything but its files.
     fn payload(&self, _index: u32) -> TaskPayload {
         TaskPayload::Kernel
+    }
+
+    /// Completes the payload of a task whose job uses `{inputs}`.
+    fn set_input_lists(&self, _index: u32, _lists: &InputLists, _task: &mut CommandTask) {}
+
+    /// Returns true if some outputs are downloaded even if a task fails.
+    fn has_failure_outputs(&self) -> bool {
+        false
     }
 
     /// Returns true if persistent workers run the tasks.
@@ -125,7 +141,7 @@ pub trait JobTasks: Send + Sync {
         Vec::new()
     }
 
-    /// Returns the command of a task, quoted for `sh`. Returns `None` if the task has no command, or has been released.
+    /// Returns the command of a task, for a message. Returns `None` if the task has no command, or has been released.
     fn command(&self, _index: u32) -> Option<Vec<u8>> {
         None
     }

@@ -6,8 +6,10 @@ use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::{Path, PathBuf};
 
 use titan_config::cluster::ConnectionMethod;
+use titan_config::templates::shell::Interpreter;
 use titan_config::templates::shell::words::{named_paths, substitute_variables};
 use titan_manager::journal::{SignaturePart, WorkdirKind};
+use titan_project::environment::may_run_on;
 use titan_project::reuse::TaskSignature;
 use titan_proto::command::TaskWorkdir;
 use titan_proto::files::{BlobId, LocalPattern, escape_glob, has_glob};
@@ -79,7 +81,11 @@ impl Signer {
             },
             producers,
             host_variables,
-            has_local_host: batch.cluster.hosts.iter().any(|host| host.reach == ConnectionMethod::Local),
+            has_local_host: batch
+                .cluster
+                .hosts
+                .iter()
+                .any(|host| host.reach == ConnectionMethod::Local && may_run_on(job, host)),
             tracks_named_files: matches!(batch.kind, BatchKind::File(_)),
             root_pattern: path_from_bytes(&escape_glob(path_to_bytes(&batch.root))).to_owned(),
         }
@@ -95,6 +101,11 @@ impl Signer {
         let outputs: Vec<_> = outputs.iter().map(|output| (&output.pattern, &output.spelled_dir[..])).collect();
         let command = TaskCommand::new(job, &values, number);
         let (mut args, env) = (command.args(), tasks.env(&command, /* includes_static */ true));
+        // `interpreter = "sh"` names the default of batch formats up to 6, so it keeps their results.
+        let interpreter = job.interpreter.as_ref().filter(|shell| shell.program != "sh" || !shell.options.is_empty());
+        if interpreter.is_none() && job.interpreter.is_some() && matches!(job.run, RunSpec::Shell(_)) {
+            args[0] = Interpreter::system_sh().program.as_bytes().into();
+        }
         if let Some(line) = command.worker_line() {
             // No argument contains a NUL byte, so the line cannot be mistaken for one.
             args.extend([b"\0"[..].into(), line]);
@@ -105,7 +116,7 @@ impl Signer {
         let key = if has_named_output { hash_identity(&outputs) } else { hash_identity(&values) };
 
         let mut legacy = hash_identity(&("command", &args, &env, &workdir, &stdin, &job.setup, &outputs));
-        if let Some(interpreter) = &job.interpreter {
+        if let Some(interpreter) = interpreter {
             legacy = hash_identity(&(legacy, interpreter));
         }
         for part in
@@ -118,8 +129,7 @@ impl Signer {
         // `workdir` may start with the project directory, which must not count.
         let written_workdir =
             if let Workdir::Path(dir) = &job.workdir { Some(dir.expand_text(&values, number)) } else { None };
-        signature
-            .add(SignaturePart::Command, hash_identity(&(args, written_workdir, stdin, &job.setup, &job.interpreter)));
+        signature.add(SignaturePart::Command, hash_identity(&(args, written_workdir, stdin, &job.setup, interpreter)));
         signature.add(SignaturePart::Outputs, hash_identity(&outputs));
         for (name, value) in env {
             signature.add(SignaturePart::Variable(name), hash_identity(&value));
@@ -167,7 +177,7 @@ impl Signer {
             return Vec::new();
         }
         let job = &tasks.job;
-        let shell = job.interpreter.as_ref().map_or("sh", |interpreter| file_name(&interpreter.program));
+        let shell = job.interpreter.as_ref().map_or("sh", Interpreter::name);
         let as_command = |script: Vec<u8>| vec![shell.into(), b"-c".to_vec(), script];
         let command = TaskCommand::new(job, values, number);
         let mut texts: Vec<Vec<u8>> = command.args().into_iter().map(|arg| arg.text).collect();
@@ -238,10 +248,6 @@ impl Signer {
         let relative = path_to_bytes(titan_fs::normalize(pattern).strip_prefix(&self.root_pattern).ok()?).to_vec();
         (!relative.is_empty()).then_some(relative)
     }
-}
-
-fn file_name(path: &str) -> &str {
-    path.rsplit('/').next().unwrap_or(path)
 }
 
 /// Returns true if a service's behavior depends only on its entry in the batch file, not on state or input files.

@@ -157,7 +157,7 @@ fn prepare_command_job(batch: &Batch, job: &Job, scheduler: &Scheduler, batch_di
             .collect(),
         setup: setup_script(job).map(Secret),
         // The options are left out, because the activation scripts of many tools fail under `-e` or `-u`.
-        setup_shell: job.interpreter.as_ref().map(|interpreter| interpreter.program.clone()),
+        setup_shell: job.chosen_interpreter(job.setup.as_deref().unwrap_or_default()).map(|shell| shell.program),
         copies_inputs_for_setup: setup_runs_in_shared_inputs(job),
         project: job.sync.as_ref().map(|_| project_id(&batch.root)),
         // Set later, from the batch's snapshot.
@@ -205,8 +205,9 @@ fn prepare_command_job(batch: &Batch, job: &Job, scheduler: &Scheduler, batch_di
         job: job.clone(),
         values,
         runs_in_scratch,
+        has_remote_hosts: !batch.runs_locally(job),
         signer: matches!(job.values, JobValues::Array(_) | JobValues::Deferred(_)).then(|| Signer::new(batch, job)),
-        root: batch.cluster.is_local().then(|| batch.root.clone()),
+        root: batch.runs_locally(job).then(|| batch.root.clone()),
         saved_stdin_path: batch_dir.join(titan_store::saved_pipe::STDIN_FILE),
     };
     let tasks = Arc::new(tasks);
@@ -227,7 +228,7 @@ fn setup_script(job: &Job) -> Option<Vec<u8>> {
     let activate_venv =
         format!("unset PYTHONHOME; export VIRTUAL_ENV=\"${VENV_DIR_ENV}\" PATH=\"${VENV_DIR_ENV}/bin:$PATH\"; ");
     let enter_inputs_dir = format!("cd \"${SETUP_DIR_ENV}\" || exit; ");
-    let prefix = [
+    let mut prefix = [
         (!job.environment.conda.is_empty()).then_some(activate_conda),
         job.environment.has_venv().then_some(activate_venv),
         setup_runs_in_shared_inputs(job).then_some(enter_inputs_dir),
@@ -238,7 +239,17 @@ fn setup_script(job: &Job) -> Option<Vec<u8>> {
     if !job.has_environment() && job.setup.is_none() {
         return None;
     }
-    Some([prefix.as_bytes(), &TaskCommand::setup_script(job).unwrap_or_default()].concat())
+    let script = TaskCommand::setup_script(job).unwrap_or_default();
+    for name in job.variables_required_by(&script) {
+        prefix += &format!(": \"${{{name}?is set on your machine, but not on this host; add --env {name}}}\"; ");
+    }
+    // The options of a `#!` line, unlike those of the job's interpreter, are meant for this script.
+    if job.interpreter.is_none()
+        && let Some(command) = job.chosen_interpreter(&script).and_then(|shell| shell.set_command())
+    {
+        prefix += &format!("{command}; ");
+    }
+    Some([prefix.as_bytes(), &script].concat())
 }
 
 /// Returns true if the setup script runs in a copy of the shared inputs, which is the case if the job uses `--sync` or
@@ -291,7 +302,7 @@ pub(super) fn required_services<'b>(batch: &'b Batch, job: &'b Job) -> impl Iter
 
 /// Returns the working directory of a job's tasks. A task that declares files gets its own scratch directory.
 pub fn workdir(batch: &Batch, job: &Job) -> command::TaskWorkdir {
-    let is_local = batch.cluster.is_local();
+    let is_local = batch.runs_locally(job);
     match &job.workdir {
         // A service with an explicit directory never gets a scratch directory, because it may keep its state there.
         Workdir::Path(_) if job.service.is_some() => command::TaskWorkdir::Inherited,

@@ -1,5 +1,7 @@
 //! Entries of a batch's journal.
 
+use std::collections::BTreeMap;
+
 use std::ops::AddAssign;
 
 use serde::{Deserialize, Serialize};
@@ -88,6 +90,8 @@ pub enum JournalEntry {
     NamedFilesChecked { task: TaskId, check: NamedFilesCheck },
     /// The files and notes that were journaled for a completed task are void, because its result is committed again.
     OutputsWithdrawn { task: TaskId },
+    /// The locale variables with which all tasks run. Since batch format 7.
+    LocaleChosen { variables: BTreeMap<String, String> },
 }
 
 /// A host that was added while the batch ran.

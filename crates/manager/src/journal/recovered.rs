@@ -68,6 +68,8 @@ pub struct RecoveredState {
     pub updated_services: BTreeMap<JobId, Vec<u8>>,
     /// Whether the user has ever asked to cancel the batch.
     pub is_cancel_requested: bool,
+    /// The locale variables with which all tasks run, once a remote host has been used.
+    pub locale: Option<BTreeMap<String, String>>,
     /// Whether any host has reported retaining files for `titan fetch`.
     pub has_retained_files: bool,
     /// Whether a task that may have side effects has run again after its attempt was lost.
@@ -226,6 +228,7 @@ impl RecoveredState {
                 self.losses.push(JournalLoss::new(self));
                 self.exit = None;
             }
+            JournalEntry::LocaleChosen { variables } => self.locale = Some(variables),
             JournalEntry::CancelRequested => self.is_cancel_requested = true,
             JournalEntry::ServiceFilesChanged { job, digest } => {
                 self.service_digests.insert(job, digest);
@@ -414,6 +417,10 @@ impl RecoveredState {
             if is_reopened || is_retried {
                 reopened_tasks.push(*task);
             }
+        }
+        // A failed task may have committed some outputs.
+        for task in &reopened_tasks {
+            self.withdraw_files(*task);
         }
         reopened_tasks
     }

@@ -47,6 +47,8 @@ pub enum SignaturePart {
     File(Vec<u8>),
     /// The solution of the conda environment.
     CondaEnvironment,
+    /// The paths that `{inputs}` stands for, in order. Since batch format 7.
+    InputOrder,
 }
 
 /// The kind of directory in which a task runs, and in which it leaves the files that it does not declare.

@@ -76,6 +76,17 @@ pub struct OutputCheck {
     first_error: Option<OutputCheckError>,
 }
 
+impl std::io::Write for OutputCheck {
+    fn write(&mut self, data: &[u8]) -> std::io::Result<usize> {
+        self.push(data);
+        Ok(data.len())
+    }
+
+    fn flush(&mut self) -> std::io::Result<()> {
+        Ok(())
+    }
+}
+
 impl OutputCheck {
     /// Returns `None` if the task has no output files.
     pub fn new(files: &TaskFiles) -> Option<Self> {

@@ -55,6 +55,8 @@ pub use version_index::{FileAuthor, OutputVersion, SharedVersionIndex, VersionLo
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct TaskFiles {
     pub reads: Vec<Read>,
+    /// See [`titan_spec::batch::Job::listed_reads`].
+    pub listed_reads: Vec<Vec<Read>>,
     /// The files that the task is expected to write.
     pub outputs: Vec<DeclaredOutput>,
     /// The files that its script appends to.
@@ -67,6 +69,16 @@ impl TaskFiles {
     /// or changed.
     pub fn is_synced(&self) -> bool {
         self.reads.first() == Some(&Read::Project)
+    }
+
+    /// Keeps only the outputs that a failed task sends. It need not have written any of them.
+    #[must_use]
+    pub fn after_failure(mut self) -> Self {
+        self.outputs.retain(|output| output.is_always);
+        for output in &mut self.outputs {
+            output.is_optional = true;
+        }
+        self
     }
 
     /// Returns `true` if the task gets the files that all tasks of its job share.

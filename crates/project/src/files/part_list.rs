@@ -21,6 +21,7 @@ pub(crate) fn part_list(parts: impl Iterator<Item = (SignaturePart, u64)>) -> Pa
             SignaturePart::PythonEnvironment => (b'p', b""),
             SignaturePart::CondaEnvironment => (b'e', b""),
             SignaturePart::OldOutputs => (b'l', b""),
+            SignaturePart::InputOrder => (b'i', b""),
             SignaturePart::File(path) => (b'f', path),
         };
         for bytes in [&[tag][..], name, b"\0", &value.to_le_bytes()] {

@@ -6,11 +6,13 @@
 //! - [`inherited`]: the first step, which finds the versions that predecessors have written. It reads no file, so it
 //!   also shows which absent outputs a task needs, and which outputs the hosts of a detached batch need.
 //! - `hidden`: decides which local files a task must not get.
+//! - `input_lists`: finds the paths that `{inputs}` stands for.
 //! - [`named`]: observes the local files that a command names.
 //! - `project_changes`: finds what predecessors have changed by running in the project.
 
 mod hidden;
 pub mod inherited;
+mod input_lists;
 pub mod named;
 mod project_changes;
 #[cfg(test)]

@@ -3,11 +3,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
+use titan_manager::TaskLifecycle;
 use titan_manager::journal::{BatchKey, PartList, SignaturePart, StoredSignature, TaskIdentity, WorkdirKind};
 use titan_proto::id::JobId;
 use titan_spec::batch::{Batch, BatchKind, Job, ReusePolicy};
+use titan_store::history::BatchHistory;
 
 use super::reason::{RerunReason, compare_parts};
+use super::record::merge::BatchResults;
 use super::record::{NotReusable, Record, RecordedResult, RecordedSignature, RecordedTask};
 use super::shared::SharedInputComparer;
 use super::signature::TaskSignature;
@@ -30,7 +33,7 @@ pub(super) struct ResultIndex {
     /// The positions of the record's jobs that the batch file no longer has. They may have been renamed.
     former_jobs: Vec<usize>,
     has_legacy_results: bool,
-    own_batch: BatchKey,
+    pub(super) own_batch: BatchKey,
     jobs: Vec<CurrentJob>,
     host_names: BTreeSet<String>,
     shared_inputs: SharedInputComparer,
@@ -81,17 +84,9 @@ impl ResultIndex {
         let names: BTreeSet<&String> = batch.jobs.iter().map(|job| &job.name).chain(omitted_jobs).collect();
         let former_jobs = record.jobs.keys().enumerate().filter(|(_, name)| !names.contains(name));
         let passing_services = batch.services_that_may_pass_data();
-        let rerun_reason = |job: &Job| match job.reuse {
-            ReusePolicy::Never => Some(RerunReason::NeverReused),
-            ReusePolicy::Forced => Some(RerunReason::Forced),
-            ReusePolicy::Allowed | ReusePolicy::Requested => {
-                let service = *batch.services_used_by(job).intersection(&passing_services).next()?;
-                Some(RerunReason::ServiceData(batch.jobs[service.0 as usize].name.clone()))
-            }
-        };
         let jobs = batch.jobs.iter().map(|job| CurrentJob {
             name: job.name.clone(),
-            rerun_reason: rerun_reason(job),
+            rerun_reason: rerun_reason(batch, job, &passing_services),
             names_all_reads: job.reuse == ReusePolicy::Requested,
             is_synced: job.sync.is_some(),
             is_temporary: job.derived.temporary_for.is_some(),
@@ -217,6 +212,7 @@ impl ResultIndex {
                 part,
                 SignaturePart::File(_)
                     | SignaturePart::OldOutputs
+                    | SignaturePart::InputOrder
                     | SignaturePart::PythonEnvironment
                     | SignaturePart::CondaEnvironment
             )
@@ -286,9 +282,39 @@ impl ResultIndex {
     }
 }
 
+/// Returns why a job always runs, if it does.
+fn rerun_reason(batch: &Batch, job: &Job, passing_services: &BTreeSet<JobId>) -> Option<RerunReason> {
+    match job.reuse {
+        ReusePolicy::Never => Some(RerunReason::NeverReused),
+        ReusePolicy::Forced => Some(RerunReason::Forced),
+        ReusePolicy::Allowed | ReusePolicy::Requested | ReusePolicy::Accepted => {
+            let service = *batch.services_used_by(job).intersection(passing_services).next()?;
+            Some(RerunReason::ServiceData(batch.jobs[service.0 as usize].name.clone()))
+        }
+    }
+}
+
+/// Returns `true` if `--reuse` would skip every task that has completed in a batch, unless the user changes something.
+pub fn may_reuse_all(batch: &Batch, history: &BatchHistory) -> bool {
+    let passing_services = batch.services_that_may_pass_data();
+    let reasons: Vec<_> = batch.jobs.iter().map(|job| rerun_reason(batch, job, &passing_services)).collect();
+    let results = BatchResults::new(BatchKey::default(), history, 0);
+    let mut completed =
+        history.tasks().filter(|task| task.state == TaskLifecycle::Completed && !history.is_service(task.task.job));
+    completed.all(|task| {
+        let index = task.task.job.0 as usize;
+        let names_all_reads = batch.jobs[index].reuse == ReusePolicy::Requested;
+        let has_known_reads =
+            task.signature().is_some_and(|signature| signature.workdir == WorkdirKind::Scratch || names_all_reads);
+        has_known_reads
+            && matches!(reasons[index], None | Some(RerunReason::Forced))
+            && results.result(&task, &[task]).is_ok()
+    })
+}
+
 fn check_reusable(task: &RecordedTask) -> Result<&RecordedResult, RerunReason> {
     task.result.as_ref().map_err(|cause| match cause.clone() {
-        NotReusable::Unsuccessful => RerunReason::Unsuccessful,
+        NotReusable::Unsuccessful | NotReusable::FailedWithOutputs => RerunReason::Unsuccessful,
         NotReusable::ChangedWhileRunning(path) => RerunReason::ChangedWhileRunning(path),
         NotReusable::OutputNotInPlace(path) => RerunReason::OutputNotInPlace(path),
     })

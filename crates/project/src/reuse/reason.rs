@@ -39,6 +39,10 @@ pub enum RerunReason {
     ChangedWhileRunning(Vec<u8>),
     #[error("its output {} is missing or has changed", printable_path(.0))]
     Output(Vec<u8>),
+    #[error("its output {} does not exist", printable_path(.0))]
+    MissingOutput(Vec<u8>),
+    #[error("its output {path} cannot be read: {problem}")]
+    Unacceptable { path: String, problem: String },
     #[error("its temporary output {} may be needed", printable_path(.0))]
     TemporaryOutput(Vec<u8>),
     #[error("its last run could not put {} into the project", printable_path(.0))]
@@ -108,6 +112,7 @@ fn describe_change(part: &SignaturePart, change: Change) -> String {
         SignaturePart::Service(name) => format!("the service '{name}' {change}"),
         SignaturePart::PythonEnvironment => format!("the Python environment {change}"),
         SignaturePart::CondaEnvironment => format!("the conda environment {change}"),
+        SignaturePart::InputOrder => "the paths in {inputs} have changed".to_owned(),
         SignaturePart::OldOutputs => "the old outputs in its copy of the project have changed".to_owned(),
         SignaturePart::File(path) => {
             let (path, change) = match (path.strip_prefix(REMOVAL_PREFIX), change) {

@@ -11,7 +11,7 @@
 //! The encoding is the record's format. A change needs a new number in [`store`].
 
 pub mod edits;
-mod merge;
+pub(super) mod merge;
 mod old_outputs;
 pub mod store;
 #[cfg(test)]
@@ -102,6 +102,8 @@ pub(super) enum NotReusable {
     ChangedWhileRunning(Vec<u8>),
     /// This output was saved under another name, or was not written to the project.
     OutputNotInPlace(Vec<u8>),
+    /// The task has failed, and has replaced some of its outputs.
+    FailedWithOutputs,
 }
 
 /// The tasks of a group, such as the tiles of one image, each have the files of the whole group.

@@ -4,8 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use titan_manager::journal::{SignaturePart, StoredSignature, WorkdirKind};
+use titan_proto::codec;
 use titan_proto::files::{BlobId, parent_dirs};
 use titan_proto::id::JobId;
+use titan_spec::batch::file_lists::InputLists;
 use titan_spec::paths::{DeclaredInput, InputKind, path_from_bytes};
 
 use super::legacy::LegacySignature;
@@ -86,6 +88,13 @@ impl TaskSignature {
         }
         self.shared_inputs = shared.map(|listing| listing.identity);
         self.legacy.add_inputs(own);
+    }
+
+    /// Adds the paths for `{inputs}`, whose order may change although the files do not.
+    pub(crate) fn add_input_lists(&mut self, lists: &InputLists) {
+        if !lists.is_empty() {
+            self.add(SignaturePart::InputOrder, BlobId::of(codec::encode_large(lists).unwrap_or_default()));
+        }
     }
 
     /// Adds what the listings do not show: the jobs that the files come from, and the files that the task reads in place.

@@ -13,6 +13,7 @@ use titan_platform::sync::lock;
 use titan_proto::command::{CHECKPOINT_ARCHIVE_PATH, VERSION_STORE_PATH};
 use titan_proto::files::{BlobId, CACHE_REQUEST_PATH, FileEntry, FileEntryKind, FileSetId, LocalPath, TaskPath};
 use titan_proto::id::{AttemptId, Epoch, JobId, TaskId};
+use titan_spec::batch::file_lists::InputLists;
 use titan_spec::batch::reads::TaskChunk;
 use titan_spec::batch::{Batch, Read};
 use titan_spec::paths::{DeclaredInput, path_to_bytes};
@@ -80,6 +81,15 @@ enum Purpose<'a> {
 struct TaskListings {
     shared: Option<FileSet>,
     own: InputListing,
+    input_lists: InputLists,
+}
+
+/// The inputs of an attempt.
+#[derive(Default)]
+pub struct StagedInputs {
+    pub file_sets: Vec<FileSet>,
+    /// The paths for `{inputs}`. Empty if the job does not use that placeholder.
+    pub lists: InputLists,
 }
 
 impl Purpose<'_> {
@@ -145,13 +155,14 @@ impl InputStager {
         files: &TaskFiles,
         attempt: &Attempt,
         signature: Option<&mut TaskSignature>,
-    ) -> Result<Vec<FileSet>, InputError> {
-        let TaskListings { shared, mut own } = self.list_and_sign(task, files, Purpose::Attempt(attempt), signature)?;
+    ) -> Result<StagedInputs, InputError> {
+        let TaskListings { shared, mut own, input_lists } =
+            self.list_and_sign(task, files, Purpose::Attempt(attempt), signature)?;
         own.digests = Vec::new();
         own.move_implied_directories_to_entries(shared.as_ref().map(|(_, listing)| &**listing));
         self.add_reserved_entries(task, files, attempt, &mut own)?;
         let own = (!own.entries.is_empty()).then(|| (FileSetId::Attempt(attempt.id), Arc::new(own)));
-        Ok(shared.into_iter().chain(own).collect())
+        Ok(StagedInputs { file_sets: shared.into_iter().chain(own).collect(), lists: input_lists })
     }
 
     fn list_and_sign(
@@ -170,13 +181,15 @@ impl InputStager {
         if let (Purpose::Attempt(_), ProjectScope::BatchFile(watch)) = (purpose, self.scope()) {
             watch.on_task_started(task, Arc::clone(&resolved.named_files));
         }
+        let input_lists = self.resolver.list_inputs(task, files, &resolved);
         if let Some(signature) = signature {
+            signature.add_input_lists(&input_lists);
             if needs_listing(files) {
                 signature.add_listings(shared_listing, &own, files);
             }
             signature.add_reads(&resolved);
         }
-        Ok(TaskListings { shared, own })
+        Ok(TaskListings { shared, own, input_lists })
     }
 
     fn list_shared(&self, job: JobId, is_local: bool) -> Result<FileSet, InputError> {
@@ -296,5 +309,7 @@ impl InputStager {
 
 /// Returns `true` if files or directories are sent to a task.
 fn needs_listing(files: &TaskFiles) -> bool {
-    files.receives_files() || !ImpliedDirectories::for_outputs(&files.outputs).is_empty()
+    files.receives_files()
+        || !files.listed_reads.is_empty()
+        || !ImpliedDirectories::for_outputs(&files.outputs).is_empty()
 }

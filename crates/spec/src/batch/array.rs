@@ -65,6 +65,9 @@ pub enum AxisValues {
     Interpolated(InterpolatedRange),
     /// Rows that each give a task several values.
     Table(#[serde(with = "as_text")] Vec<Vec<Vec<u8>>>),
+    /// An arithmetic sequence of decimal numbers. `first` and `step` are multiplied by `scale`, a power of ten, so that
+    /// no rounding error accumulates. Since batch format 7.
+    DecimalRange { first: i64, step: i64, count: u64, scale: i64 },
 }
 
 /// Numbers that are evenly spaced between two endpoints, on a linear or logarithmic scale.
@@ -139,7 +142,9 @@ impl AxisValues {
         match self {
             Self::List(values) => values.len() as u64,
             Self::Table(rows) => rows.len() as u64,
-            Self::Range { count, .. } | Self::Interpolated(InterpolatedRange { count, .. }) => *count,
+            Self::Range { count, .. }
+            | Self::DecimalRange { count, .. }
+            | Self::Interpolated(InterpolatedRange { count, .. }) => *count,
         }
     }
 
@@ -148,6 +153,9 @@ impl AxisValues {
         match self {
             Self::List(list) => values.push(list[position as usize].clone()),
             Self::Range { first, step, .. } => values.push((first + step * position as i64).to_string().into_bytes()),
+            Self::DecimalRange { first, step, scale, .. } => {
+                values.push(format_number((first + step * position as i64) as f64 / *scale as f64));
+            }
             Self::Interpolated(range) => values.push(range.value(position)),
             Self::Table(rows) => values.extend(rows[position as usize].iter().rev().cloned()),
         }

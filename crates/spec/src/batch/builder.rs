@@ -10,15 +10,17 @@ use std::time::Duration;
 
 use titan_config::Diagnostic;
 use titan_config::templates::Template;
+use titan_config::templates::file_list::FileKind;
 use titan_manager::RerunPolicy;
 use titan_proto::command::THOUSANDTHS_PER_GPU;
 
 use super::environment::VenvSource;
-use super::input::{InputSpec, StdinSpec};
+use super::input::StdinSpec;
 use super::job::{Checkpoint, CheckpointError, Job, ProjectSync, Workdir};
 use super::limits::LimitError;
 use super::persistent::PersistentError;
 use super::rerun::Rerun;
+use super::scripts::{JobOrigin, ScriptError};
 use crate::glob::ExcludePattern;
 use crate::paths::{DeclaredInput, PathError};
 use crate::project_dir::ProjectDir;
@@ -59,13 +61,23 @@ pub struct JobError {
     pub kind: JobErrorKind,
 }
 
-impl Diagnostic for JobError {}
+impl Diagnostic for JobError {
+    fn hint(&self) -> Option<String> {
+        // The other front ends convert each kind of error themselves.
+        if let JobErrorKind::Script(error) = &self.kind { Some(error.hint_for(JobOrigin::Program)) } else { None }
+    }
+}
 
 /// The option that a [`JobError`] refers to. Inputs and outputs are identified by index.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum JobOption {
     Input(usize),
     Output(usize),
+    Command,
+    Shell,
+    Setup,
+    Ready,
+    Liveness,
     Interpreter,
     Stdin,
     Workdir,
@@ -90,6 +102,11 @@ impl JobOption {
         match self {
             Self::Input(_) => "inputs",
             Self::Output(_) => "outputs",
+            Self::Command => "command",
+            Self::Shell => "shell",
+            Self::Setup => "setup",
+            Self::Ready => "ready",
+            Self::Liveness => "liveness",
             Self::Interpreter => "interpreter",
             Self::Stdin => "stdin",
             Self::Workdir => "workdir",
@@ -136,6 +153,10 @@ pub enum JobErrorKind {
     Limit(Box<LimitError>),
     #[error(transparent)]
     Persistent(PersistentError),
+    #[error(transparent)]
+    Script(ScriptError),
+    #[error("{{outputs}} cannot name the files of a glob, because they do not exist yet")]
+    ListedOutputGlob,
 }
 
 impl JobBuilder {
@@ -223,8 +244,18 @@ impl JobBuilder {
         if let Err(error) = job.check_persistent() {
             reject(JobOption::Persistent, JobErrorKind::Persistent(error));
         }
-        if job.stdin.is_chunk() && has_value_placeholders(&job) {
+        if job.stdin.is_chunk() && job.templates().any(|template| template.value_placeholder_count() > 0) {
             reject(JobOption::Stdin, JobErrorKind::PlaceholderWithChunkedStdin);
+        }
+        let lists =
+            job.command_templates().flat_map(Template::file_lists).filter(|list| list.kind == FileKind::Outputs);
+        let is_glob = |index: &usize| job.outputs.get(*index).is_some_and(|output| output.has_glob());
+        if let Some(index) = lists.flat_map(|list| list.declarations.clone()).find(is_glob) {
+            reject(JobOption::Output(index), JobErrorKind::ListedOutputGlob);
+        }
+        job.find_exported_variables();
+        for (option, error) in job.check_scripts() {
+            reject(option, JobErrorKind::Script(error));
         }
         (job, errors)
     }
@@ -246,20 +277,6 @@ fn validate_paths(job: &Job, reject: &mut dyn FnMut(JobOption, JobErrorKind)) {
             reject(option, JobErrorKind::Path(error));
         }
     }
-}
-
-/// Returns `true` if the job's command, paths or limits have a placeholder for a task's values, such as `{}`.
-fn has_value_placeholders(job: &Job) -> bool {
-    let paths = job.inputs.iter().filter_map(InputSpec::path).chain(&job.outputs).map(|path| &path.template);
-    let checkpoint = job.checkpoint.iter().map(|checkpoint| &checkpoint.path);
-    let limits = job.limits.templates.iter().map(|(_, template)| template);
-    job.run
-        .templates()
-        .iter()
-        .chain(paths)
-        .chain(checkpoint)
-        .chain(limits)
-        .any(|template| template.value_placeholder_count() > 0)
 }
 
 /// The GPU request of a task: a fraction of one device, or a whole number of devices.

@@ -7,20 +7,37 @@ use titan_config::templates::shell;
 use titan_config::values::split::InputChunk;
 use titan_proto::command::CommandArg;
 
+use super::file_lists::InputLists;
 use super::input::StdinSpec;
-use super::job::{Job, RunSpec, expand_command};
+use super::job::{Job, RunSpec};
+use super::scripts::ScriptRules;
 
 /// Returns the command of a task, quoted for `sh`. A task of an embedded job has only its name, because nobody can run
 /// it by hand.
 pub fn command_line(job: &Job, values: &[Vec<u8>], number: u64) -> Vec<u8> {
+    command_line_with_inputs(job, values, number, None)
+}
+
+/// Returns the command for a message. That is just the script if the user has not chosen its shell.
+pub fn command_summary(job: &Job, values: &[Vec<u8>], number: u64) -> Vec<u8> {
+    let has_default_bash = job.script_rules == ScriptRules::StrictBash && job.interpreter.is_none();
+    if has_default_bash && matches!(job.run, RunSpec::Shell(_)) {
+        let script = job.expand_command(values, number, None).pop().unwrap_or_default();
+        return script.preview().trim_ascii().to_vec();
+    }
+    command_line(job, values, number)
+}
+
+/// Like [`command_line`], with the paths for `{inputs}` if they are known.
+pub fn command_line_with_inputs(job: &Job, values: &[Vec<u8>], number: u64, inputs: Option<&InputLists>) -> Vec<u8> {
     if job.is_embedded {
         return values.first().cloned().unwrap_or_default();
     }
-    let args: Vec<Vec<u8>> =
-        expand_command(&job.run, job.interpreter.as_ref(), values, number).iter().map(CommandArg::preview).collect();
+    let args: Vec<Vec<u8>> = job.expand_command(values, number, inputs).iter().map(CommandArg::preview).collect();
+    let last_arg = args.last().map(Vec::as_slice).unwrap_or_default();
     let format_command = || match &job.run {
-        RunSpec::Shell(script) if job.interpreter.is_none() && !script.is_of_values() => {
-            shell::format_script(args.last().map(Vec::as_slice).unwrap_or_default())
+        RunSpec::Shell(script) if job.interpreter_of(last_arg).is_none() && !script.is_of_values() => {
+            shell::format_script(last_arg)
         }
         _ => shell::join_quoted(&args),
     };

@@ -4,7 +4,7 @@ use titan_config::templates::shell::appends::appended_paths;
 use titan_config::templates::shell::words::substitute_variables;
 use titan_proto::files::{PatternSet, TaskPath};
 
-use super::job::{Job, expand_command};
+use super::job::Job;
 use super::reads::updated_patterns;
 use super::{InputSpec, PathTemplate};
 use crate::paths::{DeclaredInput, DeclaredOutput};
@@ -12,7 +12,12 @@ use crate::paths::{DeclaredInput, DeclaredOutput};
 impl Job {
     /// Returns the outputs of all rows that are known when the batch starts.
     pub fn previewed_outputs(&self) -> impl Iterator<Item = DeclaredOutput> {
-        self.previewed_rows().flat_map(|(values, number)| self.valid_outputs(&values, number))
+        self.previewed_outputs_by_task().flat_map(|(_, outputs)| outputs)
+    }
+
+    /// Like [`Self::previewed_outputs`], with the number of each task.
+    pub fn previewed_outputs_by_task(&self) -> impl Iterator<Item = (u64, Vec<DeclaredOutput>)> {
+        self.previewed_rows().map(|(values, number)| (number, self.valid_outputs(&values, number)))
     }
 
     /// Like [`Self::previewed_outputs`], for the inputs that are local paths.
@@ -82,7 +87,7 @@ impl Job {
 
     /// Returns the files that the script of a task appends to.
     pub fn appended_paths(&self, values: &[Vec<u8>], number: u64) -> Vec<TaskPath> {
-        let args = expand_command(&self.run, self.interpreter.as_ref(), values, number);
+        let args = self.expand_command(values, number, None);
         let may_append =
             |text: &[u8]| text.windows(2).any(|pair| pair == b">>") || text.windows(3).any(|part| part == b"tee");
         if !args.iter().any(|arg| may_append(&arg.text)) {
@@ -90,7 +95,7 @@ impl Job {
         }
         let variable = |name: &[u8]| {
             let variable = self.env.iter().rfind(|variable| variable.name == name);
-            variable.map(|variable| variable.value.expand_text(values, number))
+            variable.map(|variable| self.bind_files(&variable.value, values, number, None).expand_text(values, number))
         };
         let to_task_path = |path: Vec<u8>| {
             let path = self.derived.project_dir.relativize(&path, /* is_glob */ false);

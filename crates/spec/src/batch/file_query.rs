@@ -51,6 +51,12 @@ pub enum FileQueryError {
     TooLarge(String),
     #[error("{0} contains a NUL byte, so it is not a text file")]
     NotText(String),
+    #[error(
+        "{file_name} has {} with a leading '#', such as '{first}': to skip such rows, add comment = \"#\" to the axis; \
+         to run a task for each, add comment = \"\"",
+        pluralize(*count, "row")
+    )]
+    UnexplainedComment { file_name: String, count: u64, first: String },
     #[error("the tables have different columns: {0}, but {1}")]
     DifferentColumns(String, String),
     #[error(transparent)]
@@ -96,7 +102,7 @@ impl FileQuery {
                 FileQueryKind::Glob => lines.push(path),
                 FileQueryKind::Lines => {
                     let new_lines = self.parse_lines(&name, self.read(tree, &path, &mut remaining_bytes)?)?;
-                    warnings.extend(self.find_suspects(&name, new_lines.iter().map(std::slice::from_ref)));
+                    self.reject_comments(&name, new_lines.iter())?;
                     lines.extend(new_lines);
                 }
                 FileQueryKind::Table { separator } => {
@@ -105,7 +111,8 @@ impl FileQuery {
                         Err(TableError::NoHeader(_)) if self.is_optional => continue,
                         result => result?,
                     };
-                    warnings.extend(self.find_suspects(&name, next_table.rows.iter().map(Vec::as_slice)));
+                    self.reject_comments(&name, next_table.rows.iter().filter_map(|row| row.first()))?;
+                    warnings.extend(find_blank_cell(&name, &next_table.rows));
                     table = Some(append_table(table, next_table)?);
                 }
             }
@@ -154,33 +161,35 @@ impl FileQuery {
             return Err(FileQueryError::NotText(file_name.to_owned()));
         }
         let is_comment = |line: &[u8]| self.comment_mark().is_some_and(|mark| line.starts_with(mark));
-        let lines = text.split(|byte| *byte == b'\n').map(trim_confusable_spaces);
+        let lines = text.split(|byte| *byte == b'\n').map(trim_spaces);
         Ok(lines.filter(|line| !line.is_empty() && !is_comment(line)).map(<[u8]>::to_vec).collect())
     }
 
-    /// Returns warnings about the rows that look like comments, and about the values that consist of spaces.
-    fn find_suspects<'r>(&self, file_name: &str, rows: impl Iterator<Item = &'r [Vec<u8>]> + Clone) -> Vec<String> {
-        let mut warnings = Vec::new();
-        let mut comments = rows.clone().filter_map(|row| row.first()).filter(|cell| cell.starts_with(b"#"));
-        if self.comment.is_none()
-            && let Some(first) = comments.next()
-        {
-            warnings.push(format!(
-                "{file_name} has {} with a leading '#', such as '{}', and Titan runs a task for each\n  \
-                 hint: to skip such rows, add comment = \"#\" to the axis; to keep them without this warning, comment = \"\"",
-                pluralize(1 + comments.count() as u64, "row"),
-                shorten(&String::from_utf8_lossy(first))
-            ));
+    /// Fails if a row starts with `#`, and the axis does not say whether that is a comment.
+    fn reject_comments<'r>(
+        &self,
+        file_name: &str,
+        first_cells: impl Iterator<Item = &'r Vec<u8>>,
+    ) -> Result<(), FileQueryError> {
+        let mut comments = first_cells.filter(|cell| cell.starts_with(b"#"));
+        match comments.next() {
+            Some(first) if self.comment.is_none() => Err(FileQueryError::UnexplainedComment {
+                file_name: file_name.to_owned(),
+                count: 1 + comments.count() as u64,
+                first: shorten(&String::from_utf8_lossy(first)),
+            }),
+            _ => Ok(()),
         }
-        let is_blank = |cell: &Vec<u8>| !cell.is_empty() && String::from_utf8_lossy(cell).trim().is_empty();
-        if let Some(index) = rows.into_iter().position(|row| row.iter().any(is_blank)) {
-            warnings.push(format!(
-                "row {} of {file_name} has a value that consists only of spaces, which is not the same as an empty one",
-                index + 1
-            ));
-        }
-        warnings
     }
+}
+
+/// Returns a warning about the first value that consists of spaces.
+fn find_blank_cell(file_name: &str, rows: &[Vec<Vec<u8>>]) -> Option<String> {
+    let is_blank = |cell: &Vec<u8>| !cell.is_empty() && String::from_utf8_lossy(cell).trim().is_empty();
+    let number = 1 + rows.iter().position(|row| row.iter().any(is_blank))?;
+    Some(format!(
+        "row {number} of {file_name} has a value that consists only of spaces, which is not the same as an empty one"
+    ))
 }
 
 /// Adds the rows of `next` to `table`. The columns of the two may be in different orders.
@@ -200,9 +209,9 @@ fn append_table(table: Option<NamedTable>, next: NamedTable) -> Result<NamedTabl
     Ok(table)
 }
 
-/// Trims invisible and lookalike whitespace, such as no-break spaces.
-///
-/// These characters come from text that was copied from web pages, and are never an intended part of a value.
-fn trim_confusable_spaces(line: &[u8]) -> &[u8] {
-    str::from_utf8(line).map_or(line, |text| text.trim_matches(is_confusable_space).as_bytes())
+/// Trims whitespace, including invisible and lookalike characters such as no-break spaces, which come from text that
+/// was copied from web pages.
+fn trim_spaces(line: &[u8]) -> &[u8] {
+    let is_space = |character: char| character.is_ascii_whitespace() || is_confusable_space(character);
+    str::from_utf8(line).map_or(line.trim_ascii(), |text| text.trim_matches(is_space).as_bytes())
 }

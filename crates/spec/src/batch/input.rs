@@ -32,6 +32,9 @@ pub enum InputSpec {
     PartnerOutputs { dependency_index: usize },
     /// What `--only` turns [`Self::PartnerOutputs`] into: the key of each row, and the paths for each key.
     PathsByKey { keys: Vec<u32>, paths: Vec<Vec<PathTemplate>> },
+    /// What `{inputs}` lists for a job that `--only` leaves out. Other inputs send the files. Without `keys`, all rows
+    /// have the first paths. Since batch format 7.
+    Listed { keys: Vec<u32>, paths: Vec<Vec<PathTemplate>> },
 }
 
 impl InputSpec {
@@ -44,6 +47,11 @@ impl InputSpec {
         if let Self::Path(path) | Self::Mapped { from: path, .. } = self { Some(path) } else { None }
     }
 
+    /// Returns the path in the task directory of a renamed input.
+    pub fn destination(&self) -> Option<&Template> {
+        if let Self::Mapped { to, .. } = self { Some(to) } else { None }
+    }
+
     /// Returns the local files that the input names for one task.
     pub fn expand(
         &self,
@@ -52,7 +60,7 @@ impl InputSpec {
         project: &ProjectDir,
     ) -> Result<Vec<DeclaredInput>, PathError> {
         match self {
-            Self::JobOutputs(_) | Self::PartnerOutputs { .. } => Ok(Vec::new()),
+            Self::JobOutputs(_) | Self::PartnerOutputs { .. } | Self::Listed { .. } => Ok(Vec::new()),
             Self::Path(path) => path.inputs(values, number, project),
             Self::PathsByKey { keys, paths } => {
                 let mut inputs = Vec::new();

@@ -9,6 +9,7 @@ use std::time::Duration;
 use kernels::OutputKind;
 use serde::{Deserialize, Serialize};
 use titan_config::as_text;
+use titan_config::templates::number_format::NotANumber;
 use titan_config::templates::shell::Interpreter;
 use titan_config::templates::{ShellTemplate, Template};
 use titan_config::units::{UnitError, human_duration};
@@ -21,12 +22,14 @@ use super::array::TaskArray;
 use super::deferred::DeferredArray;
 use super::earlier_outputs::EarlierOutputs;
 use super::environment::PackageEnvironment;
+use super::file_lists::InputLists;
 use super::file_query::FileQuery;
 use super::input::{InputSpec, StdinSpec};
 use super::limits::Limits;
 use super::lists::ValueLists;
 use super::path_template::PathTemplate;
 use super::rerun::Rerun;
+use super::scripts::ScriptRules;
 use super::service::ServiceSettings;
 use super::translate::TranslatedPaths;
 use crate::paths::{DeclaredInput, PathError, parse_task_path, printable_path};
@@ -42,8 +45,10 @@ pub struct Job {
     pub name: String,
     /// The command or kernel that the tasks run.
     pub run: RunSpec,
-    /// The shell that runs the job's scripts, instead of `/bin/sh`.
+    /// The shell that runs the job's scripts, if the user has chosen one.
     pub interpreter: Option<Interpreter>,
+    /// Since batch format 7.
+    pub script_rules: ScriptRules,
     /// Whether the command starts a *persistent worker*: a process that handles many tasks, and reads the values of
     /// each from its stdin.
     pub is_persistent: bool,
@@ -55,6 +60,8 @@ pub struct Job {
     pub inputs: Vec<InputSpec>,
     /// Files that each task must produce. A task fails if one is missing that is not optional.
     pub outputs: Vec<PathTemplate>,
+    /// The indexes of the `outputs` that are downloaded even if the task fails. Since batch format 7.
+    pub always_outputs: Vec<usize>,
     /// Files that all tasks share. They are uploaded to each host once.
     #[serde(rename = "base")]
     pub shared_inputs: Vec<DeclaredInput>,
@@ -69,6 +76,8 @@ pub struct Job {
     pub stdin: StdinSpec,
     /// Environment variables. If a name occurs twice, the later entry wins.
     pub env: Vec<EnvVar>,
+    /// Whether the tasks run on the user's machine. Since batch format 7.
+    pub is_local: bool,
     /// Working directory of the tasks.
     pub workdir: Workdir,
     /// A script that runs once per host, before the first task. Tasks inherit the environment that it sets up.
@@ -118,6 +127,8 @@ pub struct DerivedFacts {
     /// The shared inputs, and the outputs of other jobs, whose paths must be translated in the job's commands.
     pub translated_paths: TranslatedPaths,
     pub earlier_outputs: EarlierOutputs,
+    /// The names of the variables that the job's scripts may use, and that the user had exported. Since batch format 7.
+    pub exported_variables: BTreeSet<String>,
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -132,6 +143,8 @@ pub enum ReusePolicy {
     Never,
     /// `--force` names the job.
     Forced,
+    /// `--accept` names the job, so its existing outputs become its results. Since batch format 7.
+    Accepted,
 }
 
 /// Settings for uploading the batch's root directory to the hosts (`--sync`).
@@ -346,6 +359,22 @@ pub struct EnvVar {
     pub value: Template,
 }
 
+/// An environment variable from `--env`, whose placeholders are not parsed yet.
+#[derive(Debug, Clone)]
+pub struct EnvArgument {
+    pub name: Vec<u8>,
+    pub value: Vec<u8>,
+    /// Whether the value is literal text, such as one that is copied from the user's environment.
+    pub is_literal: bool,
+}
+
+impl EnvArgument {
+    pub fn parse<E>(&self, parse: impl FnOnce(&[u8]) -> Result<Template, E>) -> Result<EnvVar, E> {
+        let value = if self.is_literal { self.value[..].into() } else { parse(&self.value)? };
+        Ok(EnvVar { name: self.name.clone(), value })
+    }
+}
+
 /// The working directory of a command's tasks. Tasks that declare files always get a new scratch (temporary) directory
 /// for each attempt.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -446,26 +475,34 @@ impl Job {
     pub fn is_command(&self) -> bool {
         matches!(self.run, RunSpec::Command(_) | RunSpec::Shell(_))
     }
-}
 
-/// Expands a task's command into the program and its arguments. Returns an empty list for a kernel.
-pub fn expand_command(
-    run: &RunSpec,
-    interpreter: Option<&Interpreter>,
-    values: &[Vec<u8>],
-    task_number: u64,
-) -> Vec<CommandArg> {
-    match run {
-        RunSpec::Command(args) => args.iter().flat_map(|arg| arg.expand_args(values, task_number)).collect(),
-        RunSpec::Shell(script) => shell_args(interpreter, script.expand(values, task_number)),
-        RunSpec::Kernel(_) | RunSpec::KernelPerTask { .. } => Vec::new(),
+    /// Expands a task's command into the program and its arguments. Returns an empty list for a kernel.
+    pub fn expand_command(&self, values: &[Vec<u8>], number: u64, inputs: Option<&InputLists>) -> Vec<CommandArg> {
+        self.expand_run(&self.bind_run(&self.run, values, number, inputs), values, number)
     }
-}
 
-/// Returns the program and the arguments that run a script.
-pub(super) fn shell_args(interpreter: Option<&Interpreter>, script: CommandArg) -> Vec<CommandArg> {
-    let program = interpreter.map_or("/bin/sh", |interpreter| &interpreter.program);
-    let options = interpreter.iter().flat_map(|interpreter| &interpreter.options).map(String::as_str);
-    let args = [program].into_iter().chain(options).chain(["-c"]).map(|arg| CommandArg::from(arg.as_bytes()));
-    args.chain([script]).collect()
+    pub(super) fn expand_run(&self, run: &RunSpec, values: &[Vec<u8>], number: u64) -> Vec<CommandArg> {
+        match run {
+            RunSpec::Command(args) => args.iter().flat_map(|arg| arg.expand_args(values, number)).collect(),
+            RunSpec::Shell(script) => self.shell_args(script.expand(values, number)),
+            RunSpec::Kernel(_) | RunSpec::KernelPerTask { .. } => Vec::new(),
+        }
+    }
+
+    /// Returns all templates that are expanded with a task's values.
+    pub fn templates(&self) -> impl Iterator<Item = &Template> {
+        let paths = self.inputs.iter().filter_map(InputSpec::source).chain(&self.outputs).map(|path| &path.template);
+        let destinations = self.inputs.iter().filter_map(InputSpec::destination);
+        let params = if let RunSpec::KernelPerTask { options, .. } = &self.run { &options[..] } else { &[] };
+        let workdir = if let Workdir::Path(path) = &self.workdir { Some(path) } else { None };
+        (self.command_templates().chain(paths).chain(destinations).chain(self.stdin.file()).chain(workdir))
+            .chain(params.iter().map(|(_, template)| template))
+            .chain(self.checkpoint.iter().map(|checkpoint| &checkpoint.path))
+            .chain(self.limits.templates.iter().map(|(_, template)| template))
+    }
+
+    /// Fails if a placeholder rounds one of a task's values that is not a number.
+    pub fn check_numbers(&self, values: &[Vec<u8>]) -> Result<(), NotANumber> {
+        self.templates().try_for_each(|template| template.check_numbers(values))
+    }
 }

@@ -9,6 +9,7 @@
 //! - `old_outputs`: the files of earlier runs that tasks do not get. `earlier_outputs`: those of jobs that `--only` skips.
 //! - [`path_template`]: the path of an input or an output. [`row_paths`]: confines those that other jobs provide.
 //! - [`translate`]: makes a command name the task's copies of files with absolute paths.
+//! - [`file_lists`]: the paths for `{inputs}` and `{outputs}`. [`scripts`]: the shell of each script, and its checks.
 //! - [`builder`]: job defaults and validation.
 //! - [`limits`], `environment` and `rerun`: a job's resources, its packages, and whether its attempts may overlap.
 //! - [`service`]: settings of long-running services.
@@ -31,6 +32,7 @@ pub mod deferred;
 mod earlier_outputs;
 mod embedded;
 mod environment;
+pub mod file_lists;
 pub mod file_query;
 pub mod host_request;
 pub mod input;
@@ -46,6 +48,7 @@ pub mod persistent;
 pub mod reads;
 mod rerun;
 pub mod row_paths;
+pub mod scripts;
 pub mod service;
 pub mod translate;
 pub mod update;
@@ -75,6 +78,7 @@ pub use output::{OutputSettings, ProgressMode};
 pub use path_template::PathTemplate;
 pub use reads::{JobRead, Read};
 pub use rerun::Rerun;
+pub use scripts::{JobOrigin, ScriptRules};
 pub use service::ServiceSettings;
 
 /// Default grace period between SIGTERM and SIGKILL when a task is stopped.
@@ -119,6 +123,14 @@ impl Batch {
         if let BatchKind::File(file) = &self.kind { &file.edited_outputs } else { &[] }
     }
 
+    pub fn origin(&self) -> JobOrigin {
+        match (&self.kind, &self.host_request) {
+            (BatchKind::File(_), _) => JobOrigin::BatchFile,
+            (_, Some(_)) => JobOrigin::CommandLine,
+            (_, None) => JobOrigin::Program,
+        }
+    }
+
     pub fn old_outputs(&self) -> &OldOutputs {
         static NONE: OldOutputs = OldOutputs(Vec::new());
         if let BatchKind::File(file) = &self.kind { &file.old_outputs } else { &NONE }
@@ -155,6 +167,8 @@ pub struct BatchFileInfo {
     pub content_hash: BlobId,
     /// The `--set` and `--env` arguments, which a command needs in order to run the same tasks again.
     pub arguments: Vec<String>,
+    /// The `--only` and `--until` arguments. Since batch format 7.
+    pub selection: Vec<String>,
     /// The durations from the last run of the file.
     pub earlier_durations_us: JobDurations,
     /// The names of the file's jobs that `--only` or `--until` has left out.

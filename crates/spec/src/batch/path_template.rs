@@ -42,6 +42,11 @@ impl Component {
 }
 
 impl PathTemplate {
+    /// Returns a declaration that stands for no path.
+    pub fn skipped() -> Self {
+        Self { template: Template::default(), is_optional: true }
+    }
+
     /// Returns the inputs of a task. There is one, except with `-X` or if an optional path is skipped.
     pub fn inputs(
         &self,
@@ -99,6 +104,9 @@ impl PathTemplate {
     /// Returns `true` if the path is optional, and a component has only empty values. Fails if empty values turn a
     /// required path into that of a directory around the file, or into an absolute one.
     pub(crate) fn is_skipped(&self, path: &[u8], values: &[Vec<u8>], number: u64) -> Result<bool, PathError> {
+        if self.is_optional && path.is_empty() {
+            return Ok(true);
+        }
         let is_absolute = path.starts_with(b"/");
         if !is_absolute && !self.placeholders().any(|placeholder| placeholder.is_empty_cell(values)) {
             return Ok(false);

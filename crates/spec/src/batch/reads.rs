@@ -130,7 +130,7 @@ impl Job {
                 InputSpec::PathsByKey { paths, .. } => {
                     reads.extend(paths.iter().flatten().map(|path| JobRead::Input(path)));
                 }
-                InputSpec::JobOutputs(_) | InputSpec::PartnerOutputs { .. } => {}
+                InputSpec::JobOutputs(_) | InputSpec::PartnerOutputs { .. } | InputSpec::Listed { .. } => {}
             }
         }
         reads.extend(self.stdin.file().map(JobRead::Stdin));
@@ -157,6 +157,7 @@ impl Job {
             match *spec {
                 InputSpec::JobOutputs(job) => reads.push(Read::Job(job)),
                 InputSpec::PartnerOutputs { dependency_index } => partners.push(Read::Partners { dependency_index }),
+                InputSpec::Listed { .. } => {}
                 InputSpec::Path(_) | InputSpec::Mapped { .. } | InputSpec::PathsByKey { .. } => {
                     for input in spec.expand(values, number, &self.derived.project_dir)? {
                         let kind = if self.was_unknown_at_upload(spec) { InputKind::Unlisted } else { input.kind };

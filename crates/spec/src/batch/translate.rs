@@ -12,8 +12,9 @@ use titan_config::templates::pieces::Piece;
 use titan_proto::command::{AgentPlaceholder, CommandArg};
 use titan_proto::files::{LocalPath, has_glob, outside, unescape_glob};
 
+use super::file_lists::InputLists;
 use super::input::InputSpec;
-use super::job::{Job, RunSpec, expand_command, shell_args};
+use super::job::{Job, RunSpec};
 use super::path_template::PathTemplate;
 use crate::paths::{DeclaredInput, contains_slash_dot_slash};
 use crate::project_dir::ProjectDir;
@@ -113,6 +114,8 @@ pub struct TaskCommand<'a> {
     values: &'a [Vec<u8>],
     number: u64,
     own_paths: TranslatedPaths,
+    /// The paths for `{inputs}`, once they are known.
+    pub inputs: Option<&'a InputLists>,
 }
 
 /// The unquoted text of an expansion, with the piece and the offset in it of each byte.
@@ -138,7 +141,7 @@ impl<'a> TaskCommand<'a> {
         for path in job.inputs.iter().filter_map(InputSpec::path).chain(&job.outputs) {
             own_paths.add_template(path, values, number, &job.derived.project_dir, |path| path);
         }
-        Self { job, values, number, own_paths }
+        Self { job, values, number, own_paths, inputs: None }
     }
 
     /// Returns `false` if the command and the variables certainly stay as they are.
@@ -153,8 +156,8 @@ impl<'a> TaskCommand<'a> {
 
     /// Like [`Self::args`], for any command that runs in the task's directory.
     pub(super) fn args_of(&self, run: &RunSpec) -> Vec<CommandArg> {
-        let Self { job, values, number, .. } = *self;
-        match run {
+        let Self { job, values, number, inputs, .. } = *self;
+        match &*job.bind_run(run, values, number, inputs) {
             RunSpec::Command(templates) if self.has_translated_paths() => {
                 let mut args = Vec::new();
                 for template in templates {
@@ -165,9 +168,9 @@ impl<'a> TaskCommand<'a> {
             }
             RunSpec::Shell(script) if self.has_translated_paths() => {
                 let pieces = self.translate(script.template().pieces(values, number), Role::Command);
-                shell_args(job.interpreter.as_ref(), resolve_markers(&script.join(pieces)))
+                job.shell_args(resolve_markers(&script.join(pieces)))
             }
-            run => expand_command(run, job.interpreter.as_ref(), values, number),
+            run => job.expand_run(run, values, number),
         }
     }
 
@@ -178,6 +181,7 @@ impl<'a> TaskCommand<'a> {
 
     /// Expands the value of an environment variable.
     pub fn value(&self, template: &Template) -> CommandArg {
+        let template = &self.job.bind_files(template, self.values, self.number, self.inputs);
         if self.has_translated_paths() {
             self.expand(template, self.values, Role::Value)
         } else {
@@ -187,7 +191,7 @@ impl<'a> TaskCommand<'a> {
 
     /// Returns the job's setup script, which has only the shared inputs.
     pub fn setup_script(job: &Job) -> Option<Vec<u8>> {
-        let command = TaskCommand { job, values: &[], number: 1, own_paths: TranslatedPaths::default() };
+        let command = TaskCommand { job, values: &[], number: 1, own_paths: TranslatedPaths::default(), inputs: None };
         Some(command.expand(&job.setup.as_deref()?.into(), &[], Role::Command).text)
     }
 

@@ -44,9 +44,14 @@ impl Batch {
         upstream_jobs.filter(|job| self.jobs[job.0 as usize].has_output_files()).collect()
     }
 
+    /// Returns `true` if all tasks of a job run on the user's machine.
+    pub fn runs_locally(&self, job: &Job) -> bool {
+        job.is_local || self.cluster.is_local()
+    }
+
     /// Returns `true` if the tasks of a job work directly in the local project.
     pub fn runs_in_project(&self, job: &Job) -> bool {
-        self.cluster.is_local() && job.is_command() && !job.has_files()
+        self.runs_locally(job) && job.is_command() && !job.has_files()
     }
 
     /// Returns the jobs whose deletions cannot wait for the end of the batch, because a successor runs in the project.

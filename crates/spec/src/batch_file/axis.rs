@@ -25,6 +25,9 @@ use crate::batch::file_query::{FileQuery, FileQueryError, FileQueryKind, PathSyn
 use crate::batch::{AxisValues, InterpolatedRange};
 use crate::glob::{LocalFiles, VisibleFiles};
 
+/// The number of decimal digits that an `f64` holds exactly.
+const MAX_RANGE_DIGITS: u32 = 15;
+
 /// The keys that determine the kind of an axis, each with the other keys that it allows.
 const AXIS_KINDS: [(&str, &[&str]); 7] = [
     ("range", &["step"]),
@@ -268,34 +271,42 @@ fn read_endpoints(section: &mut SectionReader<'_, '_>, key: &str) -> Option<[f64
 
 fn read_range(section: &mut SectionReader<'_, '_>) -> Option<AxisValues> {
     let [first, last] = read_endpoints(section, "range")?;
-    if first.fract() != 0.0 || last.fract() != 0.0 || first.abs() > 1e15 || last.abs() > 1e15 {
-        section.reject_value(
-            "range",
-            "range must be two integers, each between -10^15 and 10^15",
-            "for other numbers, use 'linear' instead of 'range'",
-        );
+    let direction = if last < first { -1.0 } else { 1.0 };
+    let step = match section.value("step") {
+        Some(value) => canonical_scalar_text(value.get_ref()).and_then(|text| text.parse::<f64>().ok()),
+        None if first.fract() == 0.0 && last.fract() == 0.0 => Some(direction),
+        None => {
+            section.reject_value("range", "a range of decimals needs a step", "add a key such as step = 0.1");
+            return None;
+        }
+    };
+    let Some(step) = step.filter(|step| step * direction > 0.0) else {
+        let hint = "use a positive number to count up, or a negative number to count down";
+        section.reject_value("step", format!("invalid step for a range from {first} to {last}"), hint);
         return None;
-    }
-    let first = first as i64;
-    let last = last as i64;
-    let direction = if last < first { -1 } else { 1 };
-    let step = match section.value("step").map(Spanned::get_ref) {
-        None => direction,
-        Some(value) => match canonical_scalar_text(value).and_then(|text| text.parse::<i64>().ok()) {
-            Some(step) if step != 0 && step.signum() == direction && step.abs() <= 1_000_000_000_000 => step,
-            _ => {
-                let message = format!("invalid step for a range from {first} to {last}");
-                section.reject_value(
-                    "step",
-                    message,
-                    "use a positive integer to count up, or a negative integer to count down",
-                );
-                return None;
-            }
-        },
+    };
+    let Some((scale, [first, last, step])) = scale_to_integers([first, last, step]) else {
+        let message = format!("the numbers of a range can have at most {MAX_RANGE_DIGITS} digits");
+        section.reject_value("range", message, "for other numbers, use 'linear' instead of 'range'");
+        return None;
     };
     let count = ((last - first) / step) as u64 + 1;
-    Some(AxisValues::Range { first, step, count })
+    Some(if scale == 1 {
+        AxisValues::Range { first, step, count }
+    } else {
+        AxisValues::DecimalRange { first, step, count, scale }
+    })
+}
+
+/// Returns the lowest power of ten that turns all `numbers` into integers, and those integers.
+fn scale_to_integers(numbers: [f64; 3]) -> Option<(i64, [i64; 3])> {
+    let max_integer = 10_f64.powi(MAX_RANGE_DIGITS as i32);
+    (0..=MAX_RANGE_DIGITS).map(|decimals| 10_i64.pow(decimals)).find_map(|scale| {
+        let scaled = numbers.map(|number| (number * scale as f64).round());
+        let is_exact = scaled.map(|integer| integer / scale as f64) == numbers;
+        (is_exact && scaled.iter().all(|integer| integer.abs() <= max_integer))
+            .then(|| (scale, scaled.map(|integer| integer as i64)))
+    })
 }
 
 fn read_interpolated(

@@ -16,11 +16,11 @@ use crate::batch::{InputSpec, PathTemplate, RunSpec};
 
 const INPUT_SCHEMA: SectionSchema = SectionSchema {
     name: "an input",
-    keys: &["path", "from", "to", "optional", "job", "by"],
+    keys: &["path", "from", "to", "optional", "job", "by", "when"],
     suggestions: &[("file", "path")],
 };
 const OUTPUT_SCHEMA: SectionSchema =
-    SectionSchema { name: "an output", keys: &["path", "optional"], suggestions: &[("file", "path")] };
+    SectionSchema { name: "an output", keys: &["path", "optional", "always"], suggestions: &[("file", "path")] };
 const INVALID_INPUT: &str = "an input must be a path, { path = … }, { from = …, to = … } or { job = … }";
 const DEPENDENCY_SCHEMA: SectionSchema = SectionSchema {
     name: "an 'after' entry",
@@ -50,6 +50,10 @@ impl JobReader<'_, '_, '_> {
                 let to = table.string("to");
                 let job_name = table.string("job");
                 let by = read_key_columns(&mut table);
+                let allows_failure = read_allows_failure(&mut table);
+                if job_name.is_none() && table.has_key("when") {
+                    table.reject_value("when", "when has no effect without job", "remove this key");
+                }
                 match (path, from, to, job_name) {
                     (Some(path), None, None, None) if by.is_empty() => Some(InputSpec::Path(PathTemplate {
                         template: self.parse_path(&path, item.span())?,
@@ -68,7 +72,7 @@ impl JobReader<'_, '_, '_> {
                     }
                     (None, None, None, Some(job_name)) => {
                         let job = self.job_names.resolve(&job_name, item.span(), self.section.errors())?;
-                        Some(self.job_input(job, by, item.span()))
+                        Some(self.job_input(job, by, allows_failure, item.span()))
                     }
                     (None, Some(from), Some(to), None) if by.is_empty() => {
                         let from = self.parse_path(&from, item.span());
@@ -88,42 +92,60 @@ impl JobReader<'_, '_, '_> {
         }
     }
 
-    pub(super) fn read_outputs(&mut self) -> Vec<PathTemplate> {
+    /// Returns the outputs, and the indexes of those that have `always = true`.
+    pub(super) fn read_outputs(&mut self) -> (Vec<PathTemplate>, Vec<usize>) {
         let items = self.section.value("outputs").and_then(|value| value.get_ref().as_array());
         if let Some(items) = items.filter(|items| items.iter().any(|item| item.get_ref().is_table())) {
-            return items.iter().filter_map(|item| self.read_output(item)).collect();
+            let (outputs, flags): (Vec<_>, Vec<bool>) = items.iter().filter_map(|item| self.read_output(item)).unzip();
+            return (outputs, (0..flags.len()).filter(|index| flags[*index]).collect());
         }
         let texts = self.section.strings("outputs").unwrap_or_default();
-        texts.iter().filter_map(|text| Some(self.parse_path(text.get_ref(), text.span())?.into())).collect()
+        let outputs = texts.iter().filter_map(|text| Some(self.parse_path(text.get_ref(), text.span())?.into()));
+        (outputs.collect(), Vec::new())
     }
 
-    fn read_output(&mut self, item: &Spanned<DeValue<'_>>) -> Option<PathTemplate> {
-        let (path, is_optional) = if item.get_ref().is_table() {
+    fn read_output(&mut self, item: &Spanned<DeValue<'_>>) -> Option<(PathTemplate, bool)> {
+        let (path, is_optional, is_always) = if item.get_ref().is_table() {
             let mut table = SectionReader::open_value(&OUTPUT_SCHEMA, item, self.section.errors())?;
-            (table.string("path"), table.boolean("optional") == Some(true))
+            (table.string("path"), table.boolean("optional") == Some(true), table.boolean("always") == Some(true))
         } else {
-            (item.get_ref().as_str().map(str::to_owned), false)
+            (item.get_ref().as_str().map(str::to_owned), false, false)
         };
         let Some(path) = path else {
             self.report(item.span(), "an output must be a path, or { path = …, optional = true }", "");
             return None;
         };
-        Some(PathTemplate { template: self.parse_path(&path, item.span())?, is_optional })
+        let is_temporary = self.section.value("temporary").is_some_and(|value| value.get_ref().as_bool() == Some(true));
+        let is_service = self.scope.current_service_ports.is_some();
+        if is_always && (is_temporary || is_service || self.section.has_key("kernel")) {
+            let message = "'always' cannot be used in a temporary job, a kernel job or a service";
+            self.report(item.span(), message, "remove the key");
+        }
+        Some((PathTemplate { template: self.parse_path(&path, item.span())?, is_optional }, is_always))
     }
 
-    /// Returns the input for the outputs of `job`, and adds the dependency that a join implies.
-    fn job_input(&mut self, job: JobId, by: Vec<KeyColumn>, span: Range<usize>) -> InputSpec {
-        if by.is_empty() {
+    /// Returns the input for the outputs of `job`, and adds the dependency that `by` or `when` implies.
+    fn job_input(
+        &mut self,
+        job: JobId,
+        by: Vec<KeyColumn>,
+        allows_failure: Option<bool>,
+        span: Range<usize>,
+    ) -> InputSpec {
+        let is_per_task = !by.is_empty();
+        if !is_per_task && allows_failure.is_none() {
             return InputSpec::JobOutputs(job);
         }
         let dependencies = || self.dependencies.iter().map(|(dependency, _)| dependency);
-        let existing_index = dependencies().position(|dependency| dependency.job == job && dependency.by == by);
-        let allows_failure = dependencies().any(|dependency| dependency.job == job && dependency.allows_failure);
+        let allows_failure = allows_failure
+            .unwrap_or_else(|| dependencies().any(|dependency| dependency.job == job && dependency.allows_failure));
+        let dependency = JobDependency { job, is_per_task, allows_failure, by };
+        let existing_index = dependencies().position(|other| *other == dependency);
         let dependency_index = existing_index.unwrap_or_else(|| {
-            self.dependencies.push((JobDependency { job, is_per_task: true, allows_failure, by }, span));
+            self.dependencies.push((dependency, span));
             self.dependencies.len() - 1
         });
-        InputSpec::PartnerOutputs { dependency_index }
+        if is_per_task { InputSpec::PartnerOutputs { dependency_index } } else { InputSpec::JobOutputs(job) }
     }
 
     /// Adds a dependency on all tasks of `job`, unless there is one.
@@ -163,14 +185,7 @@ impl JobReader<'_, '_, '_> {
             DeValue::String(name) => (name.to_string(), false, false, Vec::new()),
             _ => {
                 let mut table = SectionReader::open_value(&DEPENDENCY_SCHEMA, item, self.section.errors())?;
-                // A batch of format 1 stores its batch file, in which "finished" is spelled "ended".
-                let is_stored = table.errors().is_lenient();
-                let allows_failure = table.parse_with("when", |text| match text {
-                    "completed" => Ok(false),
-                    "finished" => Ok(true),
-                    "ended" if is_stored => Ok(true),
-                    _ => Err(ValueError::new("unknown condition", "expected \"completed\" or \"finished\"")),
-                });
+                let allows_failure = read_allows_failure(&mut table);
                 let Some(job_name) = table.string("job") else {
                     self.report(span, "a dependency must name a job", "use { job = \"…\" }");
                     return None;
@@ -190,6 +205,18 @@ impl JobReader<'_, '_, '_> {
         let job = self.job_names.resolve(&job_name, span, self.section.errors())?;
         Some(JobDependency { job, is_per_task, allows_failure, by })
     }
+}
+
+/// Reads the `when` key.
+fn read_allows_failure(table: &mut SectionReader<'_, '_>) -> Option<bool> {
+    // A batch of format 1 stores its batch file, in which "finished" is spelled "ended".
+    let is_stored = table.errors().is_lenient();
+    table.parse_with("when", |text| match text {
+        "completed" => Ok(false),
+        "finished" => Ok(true),
+        "ended" if is_stored => Ok(true),
+        _ => Err(ValueError::new("unknown condition", "expected \"completed\" or \"finished\"")),
+    })
 }
 
 /// Reads the `by` key. The positions of the columns are found once all jobs are read.

@@ -5,6 +5,7 @@ use std::ops::Range;
 
 use titan_config::Diagnostic;
 use titan_config::templates::Template;
+use titan_config::templates::file_list::FileKind;
 use titan_config::toml_file::anchor::Anchor;
 use titan_config::toml_file::{ErrorCollector, SectionReader, SectionSchema};
 use titan_manager::JobDependency;
@@ -15,16 +16,16 @@ use super::array::JobArray;
 use super::keys::JOB_SCHEMA;
 use super::names::JobNameIndex;
 use super::settings::InheritableSettings;
-use super::template::{self, TemplateScope};
+use super::template::{self, DeclarationCounts, TemplateScope};
 use super::variables::Variables;
-use super::{InlinedFile, JobEntry, JobSpans, run, split};
+use super::{EnvArgument, InlinedFile, JobEntry, JobSpans, run, split};
 use crate::batch::builder::{JobError, JobErrorKind, JobOption};
 use crate::batch::deferred::DeferredArray;
 use crate::batch::file_query::FileQueryKind;
 use crate::batch::job::EnvVar;
-use crate::batch::{JobBuilder, JobValues, LimitTemplates, StdinSpec, TaskArray, Workdir};
+use crate::batch::{JobBuilder, JobOrigin, JobValues, LimitTemplates, ScriptRules, StdinSpec, TaskArray, Workdir};
 use crate::option_parsers::parse_rerun;
-use crate::paths::path_from_bytes;
+use crate::paths::{path_from_bytes, printable_path};
 use crate::project_dir::ProjectDir;
 
 /// Reads the keys of one `[[job]]` or `[[service]]` table.
@@ -35,6 +36,7 @@ pub(super) struct JobReader<'t, 'p, 'n> {
     /// The base and home directories against which local paths are resolved.
     pub(super) anchor: Anchor<'n>,
     project_dir: &'n ProjectDir,
+    env_arguments: &'n [EnvArgument],
     pub(super) scope: TemplateScope<'n>,
     /// The dependencies that were read so far, each with the span that it comes from.
     pub(super) dependencies: Vec<(JobDependency, Range<usize>)>,
@@ -48,6 +50,7 @@ pub(super) struct FileScope<'n> {
     pub(super) variables: &'n Variables,
     pub(super) anchor: Anchor<'n>,
     pub(super) project_dir: &'n ProjectDir,
+    pub(super) env_arguments: &'n [EnvArgument],
 }
 
 impl<'n> FileScope<'n> {
@@ -57,14 +60,15 @@ impl<'n> FileScope<'n> {
         mut section: SectionReader<'t, 'p>,
         scope: TemplateScope<'n>,
     ) -> JobReader<'t, 'p, 'n> {
-        let Self { job_names, variables, anchor, project_dir, .. } = self;
+        let Self { job_names, variables, anchor, project_dir, env_arguments, .. } = self;
         let scope = TemplateScope {
             variables: Some(variables),
-            is_lenient: section.errors().is_lenient(),
+            is_stored: section.errors().is_lenient(),
             ports_by_service: Some(&job_names.service_ports),
             ..scope
         };
-        let mut reader = JobReader { section, job_names, anchor, project_dir, scope, dependencies: Vec::new() };
+        let mut reader =
+            JobReader { section, job_names, anchor, project_dir, env_arguments, scope, dependencies: Vec::new() };
         reader.read_after_key();
         reader
     }
@@ -105,10 +109,18 @@ pub(super) fn read<'t>(
     let job = &mut builder.job;
     job.name = name;
     builder.rerun = reader.section.parse_with("rerun", parse_rerun);
+    let declarations = DeclarationCounts { inputs: spans.inputs.len(), outputs: spans.outputs.len() };
+    let declarations = if reader.section.has_key("kernel") { None } else { Some(declarations) };
+    reader.scope.declarations = declarations;
     job.run = reader.read_run_spec().unwrap_or_default();
+    job.env = reader.read_env(&settings);
+    reader.scope.declarations = None;
+    job.script_rules =
+        reader.script_rules(if job.script_text().is_some() { ScriptRules::StrictBash } else { ScriptRules::Sh });
     job.is_persistent = reader.section.boolean("persistent") == Some(true);
     job.inputs = reader.read_inputs();
-    job.outputs = reader.read_outputs();
+    (job.outputs, job.always_outputs) = reader.read_outputs();
+    job.is_local = reader.section.boolean("local") == Some(true);
     // The consumers are known only once all jobs are read.
     job.derived.temporary_for = (reader.section.boolean("temporary") == Some(true)).then(Vec::new);
     let stdin = reader.section.string("stdin");
@@ -116,7 +128,6 @@ pub(super) fn read<'t>(
         (Some(file), Some((count, rules))) => StdinSpec::FilePart { file, count, rules, position },
         (stdin, _) => stdin.map_or(StdinSpec::Null, StdinSpec::File),
     };
-    job.env = reader.read_env(&settings);
     if job.is_command() {
         job.limits.templates = reader.read_limits(&settings, &mut spans);
     } else {
@@ -143,13 +154,17 @@ pub(super) fn read<'t>(
     let inlined_files =
         inlined_files.map(|query| InlinedFile { path: path_from_bytes(&query.path).into(), key: "array" }).collect();
     builder.job.derived.axis_files = files;
+    let mut variables = file.variables.names();
+    // A column could not take the place of these placeholders any more when the rows are read.
+    let file_lists = [FileKind::Inputs, FileKind::Outputs].into_iter().filter(|kind| builder.job.lists(*kind));
+    variables.extend(file_lists.map(|kind| kind.name().to_owned()));
     builder.job.values = match array {
         Some(array) => JobValues::Array(array),
         // The columns are complete only once all jobs that join this one are read.
         None => JobValues::Deferred(DeferredArray {
             definition,
             columns: Vec::new(),
-            variables: file.variables.names(),
+            variables,
             implied_dependencies,
             ..DeferredArray::default()
         }),
@@ -213,6 +228,12 @@ impl JobReader<'_, '_, '_> {
                 JobErrorKind::Persistent(error) => {
                     self.report(span, error.to_string(), error.hint().unwrap_or_default());
                 }
+                JobErrorKind::Script(error) => {
+                    self.report(span, error.to_string(), error.hint_for(JobOrigin::BatchFile));
+                }
+                JobErrorKind::ListedOutputGlob => {
+                    self.report(span, kind.to_string(), "select the other outputs by position, as in {outputs.1}");
+                }
                 _ => self.report(span, kind.to_string(), ""),
             }
             is_valid = false;
@@ -225,6 +246,11 @@ impl JobReader<'_, '_, '_> {
             columns: self.scope.columns,
             preview: OnceCell::new(),
         }
+    }
+
+    /// Returns `rules`, unless the file is the saved copy of a batch, which keeps its shell.
+    pub(super) fn script_rules(&self, rules: ScriptRules) -> ScriptRules {
+        if self.scope.is_stored { ScriptRules::Unchecked } else { rules }
     }
 
     pub(super) fn collect_spans(&self, schema: &SectionSchema) -> JobSpans {
@@ -261,13 +287,26 @@ impl JobReader<'_, '_, '_> {
         }
     }
 
-    /// Parses the job's environment variables, including those from `[defaults]`.
+    /// Parses the job's environment variables, including those from `[defaults]` and from `--env`, which override them.
     pub(super) fn read_env(&mut self, settings: &InheritableSettings) -> Vec<EnvVar> {
         let span = self.section.key_span("env");
-        let parse_variable = |(name, text): (&String, &String)| {
-            Some(EnvVar { name: name.clone().into_bytes(), value: self.parse_template(text, span.clone())? })
-        };
-        settings.env.iter().filter_map(parse_variable).collect()
+        let mut env = Vec::new();
+        for (name, text) in &settings.env {
+            if self.env_arguments.iter().all(|argument| argument.name != name.as_bytes()) {
+                let value = self.parse_template(text, span.clone());
+                env.extend(value.map(|value| EnvVar { name: name.clone().into_bytes(), value }));
+            }
+        }
+        for argument in self.env_arguments {
+            match argument.parse(|text| template::parse_bytes(text, &mut self.scope)) {
+                Ok(variable) => env.push(variable),
+                Err(error) => {
+                    let message = format!("--env {}: {}", printable_path(&argument.name), error.problem);
+                    self.report(self.section.value_span("name"), message, error.hint);
+                }
+            }
+        }
+        env
     }
 
     /// Parses the limits that have placeholders or are lists, and adds the spans of those from `[defaults]`.

@@ -20,6 +20,7 @@ const JOB_KEYS: &[&str] = &[
     "idempotent",
     "after",
     "temporary",
+    "local",
     // A job inherits these from `[defaults]`.
     "env",
     "cpus",
@@ -45,7 +46,7 @@ const JOB_KEYS: &[&str] = &[
     "accumulate",
     "reuse",
 ];
-const JOB_ONLY_KEY_COUNT: usize = 16;
+const JOB_ONLY_KEY_COUNT: usize = 17;
 
 /// A table suggests only the keys that it accepts.
 const SUGGESTIONS: &[(&str, &str)] = &[

@@ -54,6 +54,36 @@ impl LastRun {
         if paths.is_empty() && !is_omitted { unchanged } else { paths }
     }
 
+    /// Returns what `{inputs}` lists for a row: each declared path, and the matches of a glob among the row's files.
+    pub(super) fn listed_outputs(&self, job: &Job, row: &ValueRow, number: u64) -> Vec<PathTemplate> {
+        let mut declarations = Vec::new();
+        for input in job.outputs_as_inputs(row, number) {
+            let matches: BTreeSet<&[u8]> = match self.outputs_by_row.get(row) {
+                Some(files) if input.pattern.is_glob() => {
+                    files.iter().filter_map(|file| input.pattern.find_match(&file.path)).collect()
+                }
+                _ => {
+                    declarations
+                        .push((declaration_of(input.pattern.text(), input.prefix_len), input.pattern.is_glob()));
+                    continue;
+                }
+            };
+            for path in matches {
+                let prefix_len = if input.prefix_len == 0 {
+                    0
+                } else {
+                    path.len() - input.task_path_of_match(&LocalPath::new(path)).len()
+                };
+                declarations.push((declaration_of(path, prefix_len), false));
+            }
+        }
+        let to_path = |(text, is_glob): (Vec<u8>, bool)| {
+            let template = if is_glob { Template::from(&text[..]) } else { literal_template(text) };
+            PathTemplate { template, is_optional: true }
+        };
+        declarations.into_iter().map(to_path).collect()
+    }
+
     pub(super) fn tree<'a>(&self, base_dir: &'a Path) -> impl FileTree + use<'a> {
         let written = self
             .outputs_by_row
@@ -69,9 +99,14 @@ impl LastRun {
 
 /// Returns the declaration that gives a task a file at the path at which its writer had it.
 pub(super) fn to_template(file: &CommittedFile) -> PathTemplate {
+    literal_template(declaration_of(&file.path, file.prefix_len as usize)).into()
+}
+
+/// Returns a template in which wildcards have no meaning.
+fn literal_template(text: Vec<u8>) -> Template {
     let mut template = Template::default();
-    template.push_placeholder(Placeholder::Constant(declaration_of(&file.path, file.prefix_len as usize)));
-    template.into()
+    template.push_placeholder(Placeholder::Constant(text));
+    template
 }
 
 /// The local files, without those that a job did not produce when it last ran.

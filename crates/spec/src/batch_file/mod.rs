@@ -63,6 +63,7 @@ use titan_proto::files::{BlobId, LocalPath};
 use toml::Spanned;
 use toml::de::DeValue;
 
+use crate::batch::job::EnvArgument;
 use crate::batch::{BatchFileInfo, Job, JobValues, TaskArray};
 use crate::hosts::StaticHostInfo;
 use crate::project_dir::ProjectDir;
@@ -89,6 +90,8 @@ pub struct BatchFile {
     /// The jobs in topological order, which is the order in which they can be submitted.
     pub entries: Vec<JobEntry>,
     pub warnings: Vec<String>,
+    /// Whether the file has `reuse = true` at its top.
+    pub reuses_by_default: bool,
     variables: Variables,
     /// The file's name and contents, retained for reporting errors that are found after parsing.
     file_name: String,
@@ -182,7 +185,7 @@ const MOVE_TO_DEFAULTS_HINT: &str = "move this key under [defaults] to apply it 
 
 const ROOT_SCHEMA: SectionSchema = SectionSchema {
     name: "a batch file",
-    keys: &["name", "base", "vars", "defaults", "job", "service"],
+    keys: &["name", "base", "reuse", "vars", "defaults", "job", "service"],
     suggestions: &[
         ("jobs", "job"),
         ("variables", "vars"),
@@ -219,6 +222,8 @@ pub struct BatchFileContext {
     pub home: Option<PathBuf>,
     /// The names and values of the variables that the user has set.
     pub variables: Vec<(String, String)>,
+    /// Environment variables for all jobs and services, which override those in the file.
+    pub env: Vec<EnvArgument>,
     /// Whether hosts will manage the batch.
     pub is_detached: bool,
     /// The outputs of earlier runs that the globs of axes do not match.
@@ -279,6 +284,7 @@ pub fn parse(path: &Path, file_name: &str, text: &str, context: &BatchFileContex
             "create the directory first",
         );
     }
+    let reuses_by_default = root_section.boolean("reuse") == Some(true);
     let defaults = root_section.value("defaults");
     let jobs = read_table_array(&mut root_section, "job");
     let services = read_table_array(&mut root_section, "service");
@@ -301,6 +307,7 @@ pub fn parse(path: &Path, file_name: &str, text: &str, context: &BatchFileContex
         variables: &variables,
         anchor,
         project_dir: &project_dir,
+        env_arguments: &context.env,
     };
     let services: Option<Vec<JobEntry>> =
         services.iter().map(|service| service::read(service, scope, &mut errors)).collect();
@@ -321,6 +328,7 @@ pub fn parse(path: &Path, file_name: &str, text: &str, context: &BatchFileContex
         base_dir,
         entries,
         warnings,
+        reuses_by_default,
         variables: variables.clone(),
         file_name: file_name.to_owned(),
         text: text.to_owned(),

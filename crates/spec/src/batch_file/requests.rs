@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 use titan_config::Diagnostic;
+use titan_config::templates::Template;
 use titan_config::toml_file::ErrorCollector;
 use titan_config::units::human_size;
 use titan_manager::{ResourceRequest, WorkerCapacity};
@@ -28,6 +29,19 @@ pub(super) fn check_rows(entry: &JobEntry, errors: &mut ErrorCollector) {
         if let Err(error) = job.limits.for_row(&values, task_number) {
             let message = format!("job '{}': {error}", job.name);
             return errors.add(spans.value_span(error.option.key()), message, error.hint().unwrap_or_default());
+        }
+    }
+}
+
+/// Reports the first row with a value that a placeholder cannot round.
+pub(super) fn check_numbers(entry: &JobEntry, errors: &mut ErrorCollector) {
+    let JobEntry { job, spans, .. } = entry;
+    if job.values.is_deferred() || !job.templates().any(Template::rounds_numbers) {
+        return;
+    }
+    for index in 0..entry.array().count().min(MAX_TASKS_WITHOUT_CONFIRMATION) as u32 {
+        if let Err(error) = job.check_numbers(&entry.array().values(index)) {
+            return errors.add(spans.value_span("array"), format!("job '{}': {error}", job.name), "");
         }
     }
 }

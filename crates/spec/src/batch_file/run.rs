@@ -74,7 +74,7 @@ impl JobReader<'_, '_, '_> {
     fn read_shell(&mut self) -> Option<RunSpec> {
         let text = self.section.string("shell")?;
         if text.trim().is_empty() {
-            self.section.reject_value("shell", "shell command is empty", "add a command for sh to run");
+            self.section.reject_value("shell", "shell command is empty", "add a script to run");
             return None;
         }
         self.parse_script(&text, self.section.value_span("shell")).map(RunSpec::Shell)

@@ -1,4 +1,4 @@
-//! `--only`, `--until` and `--force`: select the jobs and tasks of a batch file by name.
+//! `--only`, `--until`, `--force` and `--accept`: select the jobs and tasks of a batch file by name.
 
 mod only;
 
@@ -18,25 +18,28 @@ use crate::batch::{Job, ReusePolicy};
 use crate::paths::PathError;
 pub use only::only;
 
+/// The caller adds the name of the option to the message.
 #[derive(Debug, thiserror::Error)]
 pub enum SelectError {
-    #[error("{option}: unknown job '{job}'")]
-    UnknownJob { option: &'static str, job: String, hint: String },
+    #[error("unknown job '{job}'")]
+    UnknownJob { job: String, hint: String },
     /// `task` is the task number as the user typed it, and `count` is the job's number of tasks.
-    #[error("--only: job '{job}' has no task {task}")]
+    #[error("job '{job}' has no task {task}")]
     UnknownTask { job: String, task: String, count: u64 },
-    #[error("--only: cannot read the rows of '{job}': {source}")]
+    #[error("cannot read the rows of '{job}': {source}")]
     Rows { job: String, source: RowsError },
-    #[error("--only: in the rows of '{job}', {source}")]
+    #[error("in the rows of '{job}', {source}")]
     Path { job: String, source: PathError },
-    #[error("--only: '{job}' gets rows or files from another selected job, so both must be selected as a whole")]
+    #[error("'{job}' gets rows or files from another selected job, so both must be selected as a whole")]
     PartialProducer { job: String },
-    #[error("--only: '{consumer}' needs the temporary outputs of '{producer}', which the project does not have")]
+    #[error("'{consumer}' needs the temporary outputs of '{producer}', which the project does not have")]
     AbsentTemporary { consumer: String, producer: String },
-    #[error("--only: {0}")]
+    #[error(transparent)]
     Join(#[from] JoinError),
-    #[error("--force: job '{0}' is not among the selected jobs")]
+    #[error("job '{0}' is not among the selected jobs")]
     ForcedJobOmitted(String),
+    #[error("'{0}' is not a job with declared outputs")]
+    NothingToAccept(String),
 }
 
 impl Diagnostic for SelectError {
@@ -54,6 +57,7 @@ impl Diagnostic for SelectError {
                 let job = quote_for_message(consumer.as_bytes());
                 format!("use --until {job} --force {job} instead, which also runs what the job needs")
             }
+            Self::NothingToAccept(_) => "list the job's files in its outputs, or run it".to_owned(),
             Self::ForcedJobOmitted(_) => "select the job too, or remove --force".to_owned(),
         })
     }
@@ -70,7 +74,7 @@ pub trait JobHistory {
 
 /// Reduces `file` to the named jobs, and the jobs and services that they depend on.
 pub fn until(mut file: BatchFile, names: &[String]) -> Result<BatchFile, SelectError> {
-    let targets = names.iter().map(|name| find_job(&file.entries, "--until", name)).collect::<Result<_, _>>()?;
+    let targets = names.iter().map(|name| find_job(&file.entries, name)).collect::<Result<_, _>>()?;
     let kept = with_dependencies(&file.entries, targets);
     file.entries = reorder(file.entries, &Vec::from_iter(kept));
     Ok(file)
@@ -79,7 +83,7 @@ pub fn until(mut file: BatchFile, names: &[String]) -> Result<BatchFile, SelectE
 /// Makes the named jobs run in spite of `--reuse`.
 pub fn force(file: &mut BatchFile, names: &[String]) -> Result<(), SelectError> {
     for name in names {
-        let index = find_job(&file.entries, "--force", name)?;
+        let index = find_job(&file.entries, name)?;
         let job = &mut file.entries[index].job;
         // A service runs anyway, and its definition is part of the signatures of other jobs.
         if job.service.is_none() {
@@ -89,15 +93,29 @@ pub fn force(file: &mut BatchFile, names: &[String]) -> Result<(), SelectError> 
     Ok(())
 }
 
-fn find_job(entries: &[JobEntry], option: &'static str, name: &str) -> Result<usize, SelectError> {
+/// Makes the existing outputs of the jobs or tasks that `selectors` name their results.
+pub fn accept(file: &mut BatchFile, selectors: &[String]) -> Result<(), SelectError> {
+    for selector in selectors {
+        let name = selector.split(':').next().unwrap_or(selector);
+        let index = find_job(&file.entries, name)?;
+        let job = &mut file.entries[index].job;
+        if job.outputs.is_empty() || job.service.is_some() {
+            return Err(SelectError::NothingToAccept(job.name.clone()));
+        }
+        job.reuse = ReusePolicy::Accepted;
+    }
+    Ok(())
+}
+
+fn find_job(entries: &[JobEntry], name: &str) -> Result<usize, SelectError> {
     entries.iter().position(|entry| entry.job.name == name).ok_or_else(|| {
         let names = entries.iter().map(|entry| entry.job.name.as_str());
         let hint = match titan_config::suggest::closest_match(name, names.clone()) {
-            _ if name.contains(':') => format!("{option} takes a whole job; only --only takes a task number"),
+            _ if name.contains(':') => "name a whole job; only --only and --accept take a task number".to_owned(),
             Some(suggestion) => format!("did you mean '{suggestion}'?"),
             None => format!("available jobs: {}", names.collect::<Vec<_>>().join(", ")),
         };
-        SelectError::UnknownJob { option, job: printable(name), hint }
+        SelectError::UnknownJob { job: printable(name), hint }
     })
 }
 

@@ -19,7 +19,7 @@ use super::job::{self, FileScope, JobReader};
 use super::settings::InheritableSettings;
 use super::template::TemplateScope;
 use crate::batch::service::ServiceSettings;
-use crate::batch::{AxisValues, Job, JobBuilder, JobValues, Limits, RunSpec, TaskArray, Workdir};
+use crate::batch::{AxisValues, Job, JobBuilder, JobValues, Limits, RunSpec, ScriptRules, TaskArray, Workdir};
 
 const SERVICE_SCHEMA: SectionSchema = SectionSchema {
     name: "[[service]]",
@@ -158,7 +158,7 @@ pub(super) fn read<'t>(
     let mut spans = reader.collect_spans(&SERVICE_SCHEMA);
     let run = reader.read_run_spec().unwrap_or_default();
     let inputs = reader.read_inputs();
-    let outputs = reader.read_outputs();
+    let (outputs, _) = reader.read_outputs();
     let env = reader.read_env(&settings);
     let workdir = reader.read_workdir(&settings);
     reader.check_setup(&settings);
@@ -192,6 +192,7 @@ pub(super) fn read<'t>(
         outputs,
         env,
         interpreter: settings.builder.job.interpreter,
+        script_rules: reader.script_rules(ScriptRules::Sh),
         setup: settings.builder.job.setup,
         limits: Limits { request: settings.builder.job.limits.request, ..Limits::default() },
         retries: Some(max_restarts),

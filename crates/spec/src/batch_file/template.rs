@@ -1,22 +1,22 @@
-//! Parses the placeholders in the strings of a batch file.
+//! What the placeholders of a batch file refer to. [`titan_config::templates::parser`] has their grammar.
 //!
-//! - `{axis}` is the task's value on an axis, which is a named list of values in the job's `array`. `{axis:04}` pads
-//!   the value with zeros, and `{axis.}`, `{axis/}`, `{axis//}` and `{axis/.}` select parts of a path.
-//! - The columns of a table and the file's variables are written like axes.
-//! - With `plus = true`, the edits of `titan map --plus` can follow a name, and `{##}` is the number of tasks.
-//! - `{#}` is the task number.
+//! - `{axis}` is the task's value on an axis, which is a named list of values in the job's `array`. The columns of a
+//!   table and the file's variables are written like axes.
+//! - `{inputs}` and `{outputs}` are the task's declared paths, and `{inputs.2}` those of one declaration.
 //! - `{service.NAME}` refers to a service. A service can also use `{port.NAME}` and `{address}`.
-//! - `{{` and `}}` are escaped braces.
-//!
-//! All other braces, including `${…}`, are left unchanged.
 
 use std::collections::BTreeMap;
 
 use titan_config::ValueError;
 use titan_config::suggest::closest_match;
 use titan_config::templates::edit::ValueEdit;
+use titan_config::templates::file_list::{FileKind, FileList};
+use titan_config::templates::number_format::NotANumber;
+use titan_config::templates::parser::{
+    self, Dialect, Modifier, ParsedTemplate, PlusOptions, Scope, Syntax, SyntaxProblem,
+};
 use titan_config::templates::{PathPart, Placeholder, ShellTemplate, Template, ValueSelector};
-use titan_config::text::shorten;
+use titan_config::text::{pluralize, shorten};
 use titan_config::toml_file::check_no_nul;
 use titan_config::value_regex::ValueRegex;
 use titan_config::values::named_table::placeholder_name;
@@ -34,17 +34,23 @@ pub(super) struct TemplateScope<'n> {
     pub(super) allows_plus: bool,
     /// The number of the job's tasks, if it is known when the batch starts.
     pub(super) task_count: Option<u64>,
-    /// Whether a malformed placeholder is kept as literal text instead of being rejected. Set when resuming a batch
-    /// that an older version accepted.
-    pub(super) is_lenient: bool,
+    /// See [`Syntax::is_stored`].
+    pub(super) is_stored: bool,
+    /// The numbers of the job's declarations. `None` in a key that cannot use `{inputs}` and `{outputs}`.
+    pub(super) declarations: Option<DeclarationCounts>,
     /// The port names of each service in the file, by service name.
     pub(super) ports_by_service: Option<&'n BTreeMap<String, Vec<String>>>,
     /// The port names of the service that is being parsed. `None` when parsing a job.
     pub(super) current_service_ports: Option<Vec<String>>,
 }
 
-/// Maximum width to which a value can be zero-padded.
-const MAX_PAD_WIDTH: usize = 64;
+#[derive(Debug, Clone, Copy)]
+pub(super) struct DeclarationCounts {
+    pub(super) inputs: usize,
+    pub(super) outputs: usize,
+}
+
+const FILE_KINDS: [FileKind; 2] = [FileKind::Inputs, FileKind::Outputs];
 
 pub(super) type TemplateError = ValueError<TemplateErrorKind>;
 
@@ -54,125 +60,119 @@ pub(super) enum TemplateErrorKind {
     Nul(ValueError),
     #[error("'{{{text}}}' is not an axis of this job{headers}")]
     UnknownAxis { text: String, headers: String },
-    #[error("invalid regular expression in placeholder: {0}")]
-    InvalidRegex(String),
-    #[error("{{##}} needs the number of tasks, which is not known when the batch starts")]
-    UnknownTaskCount,
+    #[error(transparent)]
+    Syntax(#[from] SyntaxProblem),
+    #[error(transparent)]
+    NotANumber(NotANumber),
+    #[error("'{{{text}}}' is out of range: the job declares {}", pluralize(*count as u64, kind.name().trim_suffix('s')))]
+    UndeclaredFile { text: String, kind: FileKind, count: usize },
+    #[error("'{{{0}}}' can be used only in the command, shell and env of a job")]
+    MisplacedFileList(String),
     #[error("unknown {subject} '{name}'")]
     Unknown { subject: &'static str, name: String },
     #[error("only services have ports")]
     PortOutsideService,
-    /// `number` is the 1-based position of the placeholder in the script.
-    #[error("cannot safely quote placeholder {number} in the shell command")]
-    Unquotable { number: usize },
+    #[error("cannot safely quote '{placeholder}' in line {line} of the script")]
+    Unquotable { placeholder: String, line: usize },
 }
 
 pub(super) fn parse(text: &str, scope: &mut TemplateScope<'_>) -> Result<Template, TemplateError> {
     check_no_nul(text).map_err(TemplateErrorKind::Nul)?;
-    let mut template = Template::default();
-    let mut rest = text;
-    while let Some(offset) = rest.find(['{', '}']) {
-        let (literal, from_brace) = rest.split_at(offset);
-        template.push_text(literal.as_bytes());
-        rest = if let Some(after_escape) = from_brace.strip_prefix("{{") {
-            template.push_text(b"{");
-            after_escape
-        } else if let Some(after_escape) = from_brace.strip_prefix("}}") {
-            template.push_text(b"}");
-            after_escape
-        } else if literal.ends_with('$') && from_brace.starts_with('{') {
-            // `${…}` is shell syntax, so copy it verbatim, including any nested braces.
-            let length = braced_len(from_brace);
-            template.push_text(&from_brace.as_bytes()[..length]);
-            &from_brace[length..]
-        } else if let Some((placeholder, length)) = parse_placeholder(from_brace, scope)? {
-            template.push_placeholder(placeholder);
-            &from_brace[length..]
-        } else {
-            template.push_text(&from_brace.as_bytes()[..1]);
-            &from_brace[1..]
-        };
-    }
-    template.push_text(rest.as_bytes());
-    Ok(template)
+    parse_bytes(text.as_bytes(), scope)
+}
+
+pub(super) fn parse_bytes(text: &[u8], scope: &mut TemplateScope<'_>) -> Result<Template, TemplateError> {
+    Ok(parser::parse(text, scope).map_err(|error| error.error)?.template)
 }
 
 /// Parses a shell script. Each value is quoted to suit its context in the script, and a placeholder that cannot be
 /// quoted safely is an error.
 pub(super) fn parse_shell(text: &str, scope: &mut TemplateScope<'_>) -> Result<ShellTemplate, TemplateError> {
-    ShellTemplate::new(parse(text, scope)?).map_err(|error| {
-        TemplateError::new(
-            TemplateErrorKind::Unquotable { number: error.index + 1 },
-            // The reason may suggest `v={}`, but `{}` is not a placeholder in a batch file.
-            error.reason.replace("v={}", "v={…}"),
-        )
+    check_no_nul(text).map_err(TemplateErrorKind::Nul)?;
+    let ParsedTemplate { template, offsets } = parser::parse(text.as_bytes(), scope).map_err(|error| error.error)?;
+    ShellTemplate::new(template).map_err(|error| {
+        let (before, rest) = text.split_at(offsets[error.index]);
+        let placeholder = shorten(rest.split_inclusive('}').next().unwrap_or(rest));
+        // The reason may suggest `v={}`, but `{}` is not a placeholder in a batch file.
+        let hint = error.reason.replace("v={}", &format!("v={placeholder}"));
+        TemplateError::new(TemplateErrorKind::Unquotable { placeholder, line: 1 + before.matches('\n').count() }, hint)
     })
 }
 
-/// Returns the length of the balanced `{…}` at the start of `text`, or the length of `text` if the brace is never
-/// closed.
-fn braced_len(text: &str) -> usize {
-    let mut depth = 0_u32;
-    for (offset, byte) in text.bytes().enumerate() {
-        match byte {
-            b'{' => depth += 1,
-            b'}' if depth == 1 => return offset + 1,
-            b'}' => depth -= 1,
-            _ => {}
+impl Scope for TemplateScope<'_> {
+    type Problem = TemplateErrorKind;
+
+    fn syntax(&self) -> Syntax<'_> {
+        Syntax {
+            dialect: Dialect::BatchFile,
+            default_placeholder: b"{}",
+            custom_placeholders: &[],
+            plus: self.allows_plus.then_some(PlusOptions { task_count: self.task_count }),
+            is_stored: self.is_stored,
         }
     }
-    text.len()
-}
 
-/// Parses the placeholder at the start of `text`, and returns it with its length. Returns `None` if the brace is
-/// literal text.
-fn parse_placeholder(text: &str, scope: &mut TemplateScope<'_>) -> Result<Option<(Placeholder, usize)>, TemplateError> {
-    let Some((placeholder_text, _)) = text.strip_prefix('{').and_then(|rest| rest.split_once('}')) else {
-        return Ok(None);
-    };
-    let length = placeholder_text.len() + 2;
-    if placeholder_text == "#" {
-        return Ok(Some((Placeholder::TaskNumber, length)));
+    fn find_reserved(&self, text: &[u8]) -> Result<Option<Placeholder>, TemplateError> {
+        parse_service_placeholder(&String::from_utf8_lossy(text), self)
     }
-    if let Some(placeholder) = parse_service_placeholder(placeholder_text, scope)? {
-        return Ok(Some((placeholder, length)));
-    }
-    if placeholder_text == "##" && scope.allows_plus {
-        return Ok(Some((
-            Placeholder::TaskCount(scope.task_count.ok_or(TemplateErrorKind::UnknownTaskCount)?),
-            length,
-        )));
-    }
-    Ok(parse_value_placeholder(placeholder_text, scope)?.map(|placeholder| (placeholder, length)))
-}
 
-/// Parses the text between braces as the name of a column or a variable, followed by a modifier.
-fn parse_value_placeholder(text: &str, scope: &mut TemplateScope<'_>) -> Result<Option<Placeholder>, TemplateError> {
-    let (name, modifier) = text.split_at(text.find(|c: char| !c.is_alphanumeric() && c != '_').unwrap_or(text.len()));
-    let variable = scope.variables.and_then(|variables| variables.get(name));
-    let is_declared = variable.is_some() || scope.columns.find(name).is_some();
-    // Any name may be a column of an unread table, but `{a,b}` and `{a: 1}` are more likely another tool's syntax.
-    let may_be_column =
-        scope.columns.is_open && name.starts_with(char::is_alphabetic) && placeholder_name(name) == name;
-    let may_edit = scope.allows_plus && (is_declared || (may_be_column && !modifier.contains([',', ' '])));
-    let may_be_placeholder = is_declared || may_be_column || is_placeholder_name(name);
-    let standard_modifier = if may_be_placeholder { parse_modifier(modifier) } else { None };
-    let edit = match standard_modifier {
-        Some((part, _)) if scope.columns.directories.iter().any(|other| other == name) => directory_edit(part),
-        Some(_) => None,
-        None => match ValueEdit::parse(modifier) {
-            Some(edit) if may_edit => Some(edit.map_err(|error| TemplateErrorKind::InvalidRegex(error.to_string()))?),
-            _ => return scope.reject_malformed(text).map(|()| None),
-        },
-    };
-    let Some(position) = variable.map(|_| 0).or_else(|| scope.columns.find_or_require(name)) else {
-        return Err(scope.unknown_name_error(text, closest_match(name, scope.names().iter().map(String::as_str))));
-    };
-    let selector = ValueSelector::At(position);
-    let (part, width) = standard_modifier.unwrap_or((PathPart::Full, 0));
-    let placeholder =
-        edit.map_or(Placeholder::Values { selector, part, width }, |edit| Placeholder::Edited { selector, edit });
-    Ok(Some(variable.map(|value| placeholder.bind(value.as_bytes())).unwrap_or(placeholder)))
+    fn is_known(&self, subject: &[u8]) -> bool {
+        str::from_utf8(subject).is_ok_and(|name| self.is_declared(name))
+    }
+
+    fn resolve(
+        &mut self,
+        subject: &[u8],
+        modifier: Modifier,
+        text: &[u8],
+    ) -> Result<Option<Placeholder>, TemplateError> {
+        let (name, text) = (&*String::from_utf8_lossy(subject), &*String::from_utf8_lossy(text));
+        if let Some(list) = self.find_file_list(name, &modifier, text)? {
+            return Ok(Some(Placeholder::Files(list)));
+        }
+        if !self.is_declared(name) && !self.may_be_name(name, &modifier, text) {
+            return Ok(None);
+        }
+        let modifier = match modifier {
+            Modifier::Part(part) if self.columns.directories.iter().any(|other| other == name) => {
+                directory_edit(part).map_or(modifier, Modifier::Edit)
+            }
+            _ => modifier,
+        };
+        if let Some(value) = self.variables.and_then(|variables| variables.get(name)) {
+            let placeholder = modifier.apply_to(ValueSelector::At(0));
+            placeholder.check_numbers(&[value.into()]).map_err(TemplateErrorKind::NotANumber)?;
+            return Ok(Some(placeholder.bind(value.as_bytes())));
+        }
+        match self.columns.find_or_require(name) {
+            Some(position) => Ok(Some(modifier.apply_to(ValueSelector::At(position)))),
+            None => {
+                let closest_name = || Some(closest_match(name, self.names().iter().map(String::as_str))?.to_owned());
+                Err(self.unknown_name_error(text, self.suggest_file_list(name).or_else(closest_name).as_deref()))
+            }
+        }
+    }
+
+    fn reject_near_miss(&self, _: Option<u8>, text: &[u8]) -> Result<(), TemplateError> {
+        let text = &*String::from_utf8_lossy(text);
+        let names = self.names();
+        let is_heading =
+            text.starts_with(char::is_alphabetic) && text.chars().all(|c| c.is_alphanumeric() || " _-()".contains(c));
+        let is_capitalized = text.starts_with(char::is_uppercase) && text.contains(char::is_lowercase);
+        let is_column = |name: &String| {
+            (self.columns.is_open && is_capitalized) || (!self.columns.headers.is_empty() && names.contains(name))
+        };
+        let suggestion = Some(placeholder_name(text)).filter(|name| is_heading && is_column(name));
+        let snakemake_name = text.split_once('.').filter(|(object, name)| {
+            matches!(*object, "wildcards" | "params" | "resources") && is_placeholder_name(name)
+        });
+        let suggestion = suggestion.or(snakemake_name.map(|(_, name)| name.to_owned()));
+        let suggestion = suggestion.or_else(|| self.suggest_file_list(text));
+        match suggestion.or_else(|| suggest_placeholder(text, &names.iter().map(String::as_str).collect::<Vec<_>>())) {
+            Some(suggestion) => Err(self.unknown_name_error(text, Some(&suggestion))),
+            None => Ok(()),
+        }
+    }
 }
 
 /// Returns the edit that selects a part of a path that ends with a slash, if the slash would change that part.
@@ -192,20 +192,60 @@ impl TemplateScope<'_> {
         columns.chain(self.variables.into_iter().flat_map(Variables::names)).collect()
     }
 
-    /// Fails if text in braces, which is not a placeholder, was probably meant as one.
-    fn reject_malformed(&self, text: &str) -> Result<(), TemplateError> {
-        let names = self.names();
-        let is_heading =
-            text.starts_with(char::is_alphabetic) && text.chars().all(|c| c.is_alphanumeric() || " _-()".contains(c));
-        let is_capitalized = text.starts_with(char::is_uppercase) && text.contains(char::is_lowercase);
-        let is_column = |name: &String| {
-            (self.columns.is_open && is_capitalized) || (!self.columns.headers.is_empty() && names.contains(name))
-        };
-        let suggestion = Some(placeholder_name(text)).filter(|name| is_heading && is_column(name));
-        match suggestion.or_else(|| suggest_placeholder(text, &names.iter().map(String::as_str).collect::<Vec<_>>())) {
-            Some(suggestion) if !self.is_lenient => Err(self.unknown_name_error(text, Some(&suggestion))),
-            _ => Ok(()),
+    /// Returns the placeholder for Snakemake's `{input}`, `{input[0]}` or `{input.reads}`, and the same for outputs.
+    fn suggest_file_list(&self, text: &str) -> Option<String> {
+        self.declarations?;
+        let text = text.trim_suffix(":q");
+        let (name, selector) = text.split_at(text.find(['[', '.']).unwrap_or(text.len()));
+        let kind = FILE_KINDS.into_iter().find(|kind| [kind.name(), kind.name().trim_suffix('s')].contains(&name))?;
+        Some(format!("{}{}", kind.name(), if selector.is_empty() { "" } else { ".1" }))
+    }
+
+    fn is_declared(&self, name: &str) -> bool {
+        self.variables.is_some_and(|variables| variables.get(name).is_some()) || self.columns.find(name).is_some()
+    }
+
+    /// Returns `true` if an undeclared name is a typo, or a column of a table that is not read yet.
+    fn may_be_name(&self, name: &str, modifier: &Modifier, text: &str) -> bool {
+        let may_be_column =
+            self.columns.is_open && name.starts_with(char::is_alphabetic) && placeholder_name(name) == name;
+        match modifier {
+            Modifier::Part(_) | Modifier::Format(_) => may_be_column || is_placeholder_name(name),
+            // `{a,b}` and `{a: 1}` are more likely another tool's syntax.
+            Modifier::Edit(_) => may_be_column && !text.contains([',', ' ']),
         }
+    }
+
+    /// Parses a subject such as `inputs` or `outputs.2`, unless a column or a variable has that name.
+    fn find_file_list(
+        &self,
+        subject: &str,
+        modifier: &Modifier,
+        text: &str,
+    ) -> Result<Option<FileList>, TemplateError> {
+        let (name, position) = subject.split_once('.').map_or((subject, None), |(name, number)| (name, Some(number)));
+        let Some(kind) = FILE_KINDS.into_iter().find(|kind| kind.name() == name) else { return Ok(None) };
+        let Ok(position) = position.map(str::parse::<usize>).transpose() else { return Ok(None) };
+        let is_edit_of_other_tool = matches!(modifier, Modifier::Edit(_)) && text.contains([',', ' ']);
+        if self.is_declared(name) || is_edit_of_other_tool || matches!(modifier, Modifier::Format(_)) {
+            return Ok(None);
+        }
+        let count =
+            self.declarations.map(|counts| if kind == FileKind::Inputs { counts.inputs } else { counts.outputs });
+        let hint = format!("use {{{{{text}}}}} for literal braces");
+        let declarations = match (count, position) {
+            (None | Some(0), None) if self.columns.is_open => return Ok(None),
+            (None, _) => return Err(TemplateError::new(TemplateErrorKind::MisplacedFileList(shorten(text)), hint)),
+            (Some(count @ 1..), None) => 0..count,
+            (Some(count), Some(position @ 1..)) if position <= count => position - 1..position,
+            (Some(count), _) => {
+                return Err(TemplateError::new(
+                    TemplateErrorKind::UndeclaredFile { text: shorten(text), kind, count },
+                    hint,
+                ));
+            }
+        };
+        Ok(Some(FileList { kind, declarations, modifier: Box::new(modifier.clone().apply_to(ValueSelector::All)) }))
     }
 
     fn unknown_name_error(&self, text: &str, suggestion: Option<&str>) -> TemplateError {
@@ -261,7 +301,7 @@ fn parse_service_placeholder(
     }
 }
 
-/// Suggests the intended placeholder for a malformed one, such as `{City}`, `{ city }`, `{n:4}` or `{n:04d}`.
+/// Suggests the intended placeholder for a malformed one, such as `{City}` or `{ city }`.
 ///
 /// Returns `None` if the text does not resemble an axis name with a modifier, because the braces are then likely to be
 /// shell or awk syntax.
@@ -276,34 +316,14 @@ fn suggest_placeholder(placeholder_text: &str, axes: &[&str]) -> Option<String> 
     let closest_axis = || if allows_fuzzy_match { closest_match(name, axes.iter().copied()) } else { None };
     let axis = axes.iter().copied().find(|axis| *axis == normalized_name).or_else(closest_axis)?;
     let modifier = modifier.trim();
-    if parse_modifier(modifier).is_some() {
-        return Some(format!("{axis}{modifier}"));
-    }
-    let width: usize = modifier.strip_prefix(':')?.trim_end_matches('d').parse().ok()?;
-    (2..=MAX_PAD_WIDTH).contains(&width).then(|| format!("{axis}:0{width}"))
-}
-
-/// Parses the modifier that follows an axis name. Returns the selected part of the path, and the width to zero-pad it
-/// to (0 for no padding).
-fn parse_modifier(modifier: &str) -> Option<(PathPart, usize)> {
-    if let Some(width) = modifier.strip_prefix(":0") {
-        let width = width.parse().ok().filter(|width| (1..=MAX_PAD_WIDTH).contains(width))?;
-        return Some((PathPart::Full, width));
-    }
-    let part = match modifier {
-        "" => PathPart::Full,
-        "." => PathPart::WithoutExtension,
-        "/" => PathPart::BaseName,
-        "//" => PathPart::Directory,
-        "/." => PathPart::BaseNameWithoutExtension,
-        _ => return None,
-    };
-    Some((part, 0))
+    let (rest, _) = parser::split_path_part(parser::without_format(modifier.as_bytes()));
+    rest.is_empty().then(|| format!("{axis}{modifier}"))
 }
 
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
+    use titan_config::templates::value_scope::ValueScope;
 
     use super::*;
 
@@ -322,13 +342,25 @@ mod tests {
         for (template, expected) in [
             ("{n}-{n:04}-{#}", "7-0007-5"),
             ("{wav} {wav.} {wav/} {wav//} {wav/.}", "snd/a.b.wav snd/a.b a.b.wav snd a.b"),
-            ("{{n}} }}{{", "{n} }{"),
+            ("{{n}} }{{", "{n} }{"),
+            ("{n:.2f} {n:05.1f}", "7.00 007.0"),
+            (r#"{"a": {"b": 1}} {"a": {"b": {n}}}"#, r#"{"a": {"b": 1}} {"a": {"b": 7}}"#),
+            (r#"{{"a": {{"b": {n}}}}} {{{n}}}"#, r#"{"a": {"b": 7}} {7}"#),
+            ("{if ($1) {s++}} END {{print s}}", "{if ($1) {s++}} END {print s}"),
+            ("{n: .id} ${wav%.gz} ${a:-${b}}", "{n: .id} ${wav%.gz} ${a:-${b}}"),
             ("awk '{print $1}' {", "awk '{print $1}' {"),
-            ("${n} ${x:-{n}} {n}", "${n} ${x:-{n}} 7"),
+            ("${n} ${x:-{n}} {n}", "${n} ${x:-7} 7"),
             ("{} {1} { print n } {n++} {wave,n}", "{} {1} { print n } {n++} {wave,n}"),
-            ("{n:1} {n:0} {n!}", "{n:1} {n:0} {n!}"),
+            ("{n!} {:.2f}", "{n!} {:.2f}"),
         ] {
             assert_eq!(expand(template), expected, "{template}");
+        }
+    }
+
+    #[test]
+    fn unmatched_braces_and_unsupported_formats_are_errors() {
+        for text in ["a }}", "{x y }}", "{n:1}", "{n:.2}", "{n:.3e}", "{wav/:04}"] {
+            assert!(parse(text, &mut scope()).is_err(), "{text}");
         }
     }
 
@@ -358,6 +390,7 @@ mod tests {
             ("{Wav/.}", "{wav/.}"),
             ("{N:04}", "{n:04}"),
             ("{n:4}", "{n:04}"),
+            ("{wildcards.wav}", "{wav}"),
             ("{n:03d}", "{n:03}"),
         ] {
             let error = parse(text, &mut scope()).unwrap_err().to_string();
@@ -366,7 +399,7 @@ mod tests {
                 "{error}"
             );
             assert!(parse(suggestion, &mut scope()).is_ok() && parse(&format!("{{{text}}}"), &mut scope()).is_ok());
-            let mut lenient_scope = TemplateScope { is_lenient: true, ..scope() };
+            let mut lenient_scope = TemplateScope { is_stored: true, ..scope() };
             assert_eq!(parse(text, &mut lenient_scope).unwrap().expand_text(&[], 1), text.as_bytes());
         }
     }
@@ -379,7 +412,37 @@ mod tests {
         assert!(parse_shell("echo `echo {n}`", &mut scope()).unwrap_err().to_string().contains("inside backticks"));
     }
 
+    /// Generates templates without the documented differences, which are `{{`, `${n}` and unknown names.
+    fn common_template() -> impl Strategy<Value = String> {
+        let modifier = "(|\\.|/|//|/\\.|:0[1-9]|:\\.[0-3]f|:0[4-8]\\.[12]f|:[1-9]|:\\.2e|:d|\\+\\+|: \\.id)";
+        let placeholder = ("n|wav", modifier).prop_map(|(name, modifier)| format!("{{{name}{modifier}}}"));
+        let leaf = prop_oneof![placeholder, Just("{#}".to_owned()), "[a-z0-9 .:/%'\"]{1,4}"];
+        leaf.prop_recursive(3, 16, 4, |inner| {
+            let opening = prop::sample::select(&["{\"k\": ", "{if (x) ", "${X:-"][..]);
+            prop_oneof![
+                prop::collection::vec(inner.clone(), 0..4).prop_map(|parts| parts.concat()),
+                (opening, inner).prop_map(|(opening, text)| format!("{opening}{text}}}")),
+            ]
+        })
+    }
+
     proptest! {
+        #[test]
+        fn titan_map_expands_the_same_template_alike(
+            text in common_template(),
+            number in "-?[0-9]{1,3}(\\.[0-9]{1,4})?",
+            path in "[a-c./ ]{0,8}",
+        ) {
+            let column_names = [b"n".to_vec(), b"wav".to_vec()];
+            let map_scope = ValueScope { column_names: &column_names, value_count: Some(2), ..ValueScope::STANDARD };
+            let values = [number.into_bytes(), path.into_bytes()];
+            let expand = |template: Template| (template.check_numbers(&values), template.expand_text(&values, 5));
+            prop_assert_eq!(
+                parse(&text, &mut scope()).ok().map(expand),
+                map_scope.parse(text.as_bytes()).ok().map(expand)
+            );
+        }
+
         #[test]
         fn arbitrary_text_does_not_panic(text in "[ -~{}$#:0-9nwav./]{0,40}") {
             let values = [b"1".to_vec(), b"a/b.c".to_vec()];

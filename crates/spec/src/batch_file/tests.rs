@@ -208,7 +208,7 @@ fn invalid_axes_are_rejected() {
         ("[[1]]", "an axis value must be a string or a number"),
         ("{}", "exactly one of these keys: range"),
         ("{ range = [1, 2], glob = '*' }", "exactly one of these keys: range"),
-        ("{ range = [1.5, 2] }", "two integers"),
+        ("{ range = [1.5, 2] }", "a range of decimals needs a step"),
         ("{ range = [1, 9], step = -1 }", "invalid step for a range from 1 to 9"),
         ("{ linear = [1, 2] }", "linear requires a count"),
         ("{ geometric = [0, 2], count = 3 }", "have the same sign"),

@@ -6,6 +6,8 @@ use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
+use crate::hosts::StaticHostInfo;
+use titan_config::cluster::Cluster;
 use titan_config::text::printable;
 use titan_config::toml_file::ErrorCollector;
 use titan_config::toml_file::anchor::Anchor;
@@ -40,19 +42,25 @@ pub(super) fn validate_and_sort(
         joins::check_or_defer(&mut entries, job_index, errors);
     }
     let has_remote_hosts = context.hosts.iter().any(|host| !host.is_local);
+    let mut local_hosts: Vec<StaticHostInfo> = context.hosts.iter().filter(|host| host.is_local).cloned().collect();
+    if local_hosts.is_empty() && entries.iter().any(|entry| entry.job.is_local) {
+        local_hosts = StaticHostInfo::for_cluster(&Cluster::local());
+    }
     // `legacy_file` is set only when resuming a batch that Titan 0.1.0 started, which requires parsing its saved batch
     // file again. Skip the file checks then: an input may have been deleted after the tasks that needed it have run.
     let is_new_batch = context.legacy_file.is_none();
     for entry in &entries {
-        requests::check_satisfiable(entry, &context.hosts, errors);
+        let is_local = entry.job.is_local || !has_remote_hosts;
+        requests::check_satisfiable(entry, if entry.job.is_local { &local_hosts } else { &context.hosts }, errors);
         // The remaining checks would be unreliable for a job that was only partly read.
         if entry.is_valid {
             check_task_and_output_counts(entry, context.allows_large_jobs, errors);
             requests::check_rows(entry, errors);
-            if is_new_batch && (has_remote_hosts || uses_scratch_dir(entry)) {
+            requests::check_numbers(entry, errors);
+            if is_new_batch && (!is_local || uses_scratch_dir(entry)) {
                 check_program_is_input(entry, base_dir, errors);
             }
-            if is_new_batch && !has_remote_hosts {
+            if is_new_batch && is_local {
                 check_workdir(entry, anchor, errors);
             }
         }
@@ -144,7 +152,10 @@ fn check_program_is_input(entry: &JobEntry, base_dir: &Path, errors: &mut ErrorC
     let is_local_file =
         program.contains(&b'/') && program[0] != b'/' && base_dir.join(OsStr::from_bytes(&program)).is_file();
     let provides_program = |input: &InputSpec| match input {
-        InputSpec::JobOutputs(_) | InputSpec::PartnerOutputs { .. } | InputSpec::PathsByKey { .. } => true,
+        InputSpec::JobOutputs(_)
+        | InputSpec::PartnerOutputs { .. }
+        | InputSpec::PathsByKey { .. }
+        | InputSpec::Listed { .. } => true,
         InputSpec::Mapped { to, .. } => to.expand_text(&values, task_number) == task_path,
         // Only the output type can test whether its pattern covers a path, so parse the input as an output. Inputs and
         // outputs have the same pattern syntax.

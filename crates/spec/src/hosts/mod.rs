@@ -6,6 +6,7 @@ mod cluster_file;
 mod error;
 mod kubernetes;
 mod list;
+mod local_jobs;
 mod login_file;
 mod requirements;
 mod slurm;

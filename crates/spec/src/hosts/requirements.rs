@@ -65,6 +65,8 @@ impl StaticHostInfo {
 pub enum RequirementError {
     #[error("no host meets the task's requirements")]
     NoHost,
+    #[error("job '{0}' needs the local machine, but a detached batch runs without it")]
+    NeedsLocalMachine(String),
     #[error("each task needs {}, but the Slurm options request fewer", pluralize((*gpus).into(), "GPU"))]
     SlurmGpus { gpus: u32 },
     #[error("each task needs {}, but the Kubernetes settings request fewer", pluralize((*gpus).into(), "GPU"))]
@@ -77,6 +79,11 @@ impl Diagnostic for RequirementError {
     fn hint(&self) -> Option<String> {
         match self {
             Self::NoHost => None,
+            Self::NeedsLocalMachine(_) => Some(
+                "run it attached, or in the background on the local machine with --detach --managers local; or detach \
+                 only the other jobs, with --until or --only"
+                    .to_owned(),
+            ),
             Self::SlurmGpus { gpus } => Some(format!("add --gres=gpu:{gpus} to the Slurm options")),
             Self::PodGpus { gpus } => Some(format!("add gpus={gpus} to the Kubernetes settings")),
             Self::PodMemory { .. } => Some("raise 'memory' in the Kubernetes settings, or request less".to_owned()),
@@ -95,6 +102,23 @@ impl Batch {
         let job_for_host = |host: &Host| Job { values: JobValues::OnHost(host.name.clone()), ..job.clone() };
         self.jobs = self.cluster.hosts.iter().map(job_for_host).collect();
         if self.jobs.is_empty() { Err(RequirementError::NoHost) } else { Ok(()) }
+    }
+
+    /// Fails if one of `jobs` fits only hosts that a detached batch leaves out.
+    pub fn check_detachable<'j>(
+        &self,
+        jobs: impl Iterator<Item = &'j Job>,
+        can_run_detached: fn(&Host) -> bool,
+    ) -> Result<(), RequirementError> {
+        let hosts: Vec<(&Host, StaticHostInfo)> =
+            self.cluster.hosts.iter().zip(StaticHostInfo::for_cluster(&self.cluster)).collect();
+        for job in jobs {
+            let mut suitable_hosts = hosts.iter().filter(|(_, info)| info.may_satisfy(&job.limits.request)).peekable();
+            if suitable_hosts.peek().is_some() && !suitable_hosts.any(|(host, _)| can_run_detached(host)) {
+                return Err(RequirementError::NeedsLocalMachine(job.name.clone()));
+            }
+        }
+        Ok(())
     }
 
     /// Rejects a request that the hosts' Slurm or Kubernetes allocations cannot satisfy: if every host would be

@@ -160,6 +160,7 @@ impl BatchHistory {
             | JournalEntry::ServiceUpdated { .. }
             | JournalEntry::ServiceFilesChanged { .. }
             | JournalEntry::EntriesLost
+            | JournalEntry::LocaleChosen { .. }
             | JournalEntry::CancelRequested => {}
         }
     }

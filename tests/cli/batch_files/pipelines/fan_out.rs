@@ -30,7 +30,7 @@ fn rows_are_only_this_runs_outputs() {
 
 /// The jobs of a pipeline whose table is the variable `sheet`.
 const SHEET_JOBS: [&str; 4] = [
-    "name = 'list' | shell = 'test -z \"$BREAK\" && printf {sheet} > s.csv' | outputs = ['s.csv']",
+    "name = 'list' | shell = 'test -z \"${BREAK:-}\" && printf {sheet} > s.csv' | outputs = ['s.csv']",
     "name = 'each' | array = { row = { table = 's.csv', from = 'list' } } | shell = 'echo {n} > o/{n}' | outputs = ['o/{n}']",
     "name = 'group' | array = { g = { job = 'each' } } | inputs = [{ job = 'each', by = ['g'] }] | shell = 'echo {g} $(cat o/*)'",
     "name = 'last' | after = ['group'] | shell = 'echo last'",
@@ -63,7 +63,7 @@ fn invalid_rows_fail_their_job_and_cancel_its_dependents() {
 fn retrying_the_producer_reads_the_rows() {
     let env = project(SHEET_VARS, &SHEET_JOBS);
     assert_eq!(env.run_sh("BREAK=1 $titan batch b.toml").assert_exit_code(1).stdout_text(), "");
-    assert_eq!(sorted_lines(&env.run_titan("resume --retry-failed").assert_exit_code(0)), "a 1 3,b 2,last");
+    assert_eq!(sorted_lines(&env.run_titan("resume --retry-failed --new-env").assert_exit_code(0)), "a 1 3,b 2,last");
 }
 
 #[test]

@@ -1,7 +1,11 @@
 //! Tests batch files as pipelines that are run again and again. The `pipeline_oracle` module tests random ones.
 
+mod accept;
 mod consistency;
+mod failure_outputs;
 mod fan_out;
+mod file_lists;
+mod local_jobs;
 mod named_files;
 mod old_files;
 mod optional;

@@ -115,7 +115,7 @@ fn named_file_overrides_a_directory_and_the_shared_inputs() {
 }
 
 #[test]
-fn commented_row_is_a_task_with_a_warning_unless_the_axis_skips_comments() {
+fn commented_row_is_an_error_unless_the_axis_has_the_comment_key() {
     for (kind, text) in [("table", "v,dose\na,1\n#b,2\n"), ("lines", "a\n#b\n")] {
         for from in ["", ", from = 'copy'"] {
             let name = if kind == "table" { "row" } else { "v" };
@@ -131,12 +131,10 @@ fn commented_row_is_a_task_with_a_warning_unless_the_axis_skips_comments() {
                 env.write("s", text);
                 env
             };
-            let mode = if from.is_empty() { "" } else { DETACHED };
-            let output = run(&project_with(""), mode);
-            output
-                .assert_stderr_contains("warning: s has 1 row with a leading '#'")
-                .assert_stderr_contains("comment = \"#\"");
-            assert_eq!(sorted_lines(&output), "#b,a");
+            let (mode, exit_code) = if from.is_empty() { ("", 2) } else { (DETACHED, 1) };
+            let output = try_run(&project_with(""), mode).assert_exit_code(exit_code);
+            output.assert_stderr_contains("s has 1 row with a leading '#'").assert_stderr_contains("comment = \"#\"");
+            assert_eq!(sorted_lines(&output), "");
             for (keys, expected) in [(", comment = '#'", "a"), (", comment = ''", "#b,a")] {
                 let output = run(&project_with(keys), "");
                 output.assert_stderr_excludes("leading '#'");
@@ -148,8 +146,8 @@ fn commented_row_is_a_task_with_a_warning_unless_the_axis_skips_comments() {
 
 #[test]
 fn value_of_only_spaces_gets_a_warning() {
-    let env = project("", &["name = 'a' | array = { v = { lines = 's' } } | command = ['echo', '<{v}>']"]);
-    env.write("s", "a\n  \nb\n");
+    let env = project("", &["name = 'a' | array = { row = { table = 's' } } | command = ['echo', '<{v}>']"]);
+    env.write("s", "v,n\na,1\n\"  \",2\nb,3\n");
     let output = run(&env, "");
     output.assert_stderr_contains("warning: row 2 of s has a value that consists only of spaces");
     assert_eq!(sorted_lines(&output), "<  >,<a>,<b>");

@@ -134,7 +134,7 @@ impl FileScenario {
             let enter = if is_synced { "" } else { "cd {p}; " };
             writeln!(
                 scenario.batch_file,
-                "[[job]]\n{job_keys}\n{file_keys}\nshell = '{enter}. $CONTROL/j{job_index}-{{n}}.sh'"
+                "[[job]]\n{job_keys}\n{file_keys}\ninterpreter = 'sh'\nshell = '{enter}. $CONTROL/j{job_index}-{{n}}.sh'"
             )
             .unwrap();
             for index in 0..tasks_per_job {

@@ -8,16 +8,18 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use titan_config::text::{pluralize, printable};
+use titan_control::client::can_run_detached;
 use titan_engine::run::plan::Plan;
 use titan_engine::tasks::kernel_array::KernelArray;
 use titan_lifecycle::batch_file::{self, BatchFileRequest, Selection};
 use titan_lifecycle::{BatchHandle, NewBatch, StartOptions};
+use titan_spec::batch::output::{LineTag, OutputDestination, OutputOrder, TaskOutputMode};
 use titan_spec::batch::{Batch, BatchKind, Job, JobValues, RunSpec};
 use titan_spec::batch_file::BatchFileContext;
 use titan_store::{BatchStore, lock};
 
 use super::frontend;
-use super::map::checks::parse_env_vars;
+use super::map::checks::parse_env_arguments;
 use crate::background;
 use crate::exit::{self, CliError};
 use crate::options::CommonOptions;
@@ -57,12 +59,19 @@ pub(crate) struct BatchArgs {
     /// Like --reuse, but run this job again, and whatever its new outputs affect. Can be repeated
     #[arg(long, value_name = "JOB", conflicts_with = "fresh", help_heading = None)]
     pub(crate) force: Vec<String>,
-    /// Run every task, and do not suggest --reuse
+    /// Record the existing outputs of this job, or of its task N, as the results of its current inputs, and run
+    /// nothing. Can be repeated
+    #[arg(long, value_name = "JOB[:N]", conflicts_with_all = ["only", "until", "force", "fresh", "detach"], help_heading = None)]
+    pub(crate) accept: Vec<String>,
+    /// Run every task, even if the file has reuse = true, and do not suggest --reuse
     #[arg(long, help_heading = None)]
     pub(crate) fresh: bool,
     /// Choose the versions of the conda packages again, instead of using those of earlier batches
     #[arg(long, help_heading = None)]
     pub(crate) update_conda: bool,
+    /// Do not print the output of tasks
+    #[arg(long, help_heading = "Output")]
+    pub(crate) no_output: bool,
     /// Print each task's shell command without running it; with --reuse, also whether it would run
     #[arg(long, help_heading = "Output")]
     pub(crate) dry_run: bool,
@@ -81,6 +90,7 @@ Examples:
   titan batch --only stamp:7 video.toml      # rerun task 7 of that job's array
   titan batch --reuse video.toml             # run only what changed since the last run
   titan batch --force stamp video.toml       # the same, but also rerun one job
+  titan batch --accept stamp video.toml      # take the existing outputs of one job for its results
   titan batch --until stamp video.toml       # run one job, with the jobs that it needs
   titan batch --detach web.toml              # start services, or update those that changed
 
@@ -88,7 +98,7 @@ Example batch file (see docs/reference/batch-file.md for all keys):
   [[job]]
   name = \"pack\"
   array = { file = { glob = \"logs/*.log\" } }
-  shell = \"gzip -9 < {file} > {file}.gz\"
+  shell = \"gzip -9 < {inputs} > {outputs}\"
   inputs = [\"{file}\"]
   outputs = [\"{file}.gz\"]";
 
@@ -106,6 +116,11 @@ pub(crate) fn run(args: &BatchArgs) -> Result<u8, CliError> {
         suggest_reuse: !args.fresh && background::handover_placement().is_none(),
         ..frontend::start_options(&args.common.storage, &batch)
     };
+    let would_detach =
+        (args.check || args.dry_run) && args.common.detach.detach && background::try_plan_handover(&args.common);
+    if would_detach {
+        batch.check_detachable(batch.jobs.iter(), can_run_detached).map_err(titan_config::Error::from)?;
+    }
     if args.check {
         titan_lifecycle::check(&batch, &options, &*frontend::terminal())?;
         if let Some(hosts) = crate::batch::host_summary_line(&batch) {
@@ -131,11 +146,9 @@ pub(crate) fn run(args: &BatchArgs) -> Result<u8, CliError> {
         return Ok(exit::SUCCESS);
     }
     if args.dry_run {
-        titan_lifecycle::scripts::warn(&batch, &*frontend::terminal());
         let mut plan = Plan::default();
         if batch.settings.reuse_results {
-            let is_detached = args.common.detach.detach && background::try_plan_handover(&args.common);
-            plan = titan_lifecycle::plan(&batch, &options, is_detached, &*frontend::terminal())?;
+            plan = titan_lifecycle::plan(&batch, &options, would_detach, &*frontend::terminal())?;
         }
         if args.dot {
             print(dot::format_graph(&batch, &plan.jobs)?)?;
@@ -151,7 +164,7 @@ pub(crate) fn run(args: &BatchArgs) -> Result<u8, CliError> {
 /// Returns `None` if there is no such batch, if either batch has a job that is not a service, or if the options rule
 /// out an update. The caller then starts a new batch.
 pub(super) fn try_update_services(args: &BatchArgs) -> Result<Option<u8>, CliError> {
-    if args.check || args.dry_run || !args.only.is_empty() || !args.until.is_empty() {
+    if args.check || args.dry_run || !args.only.is_empty() || !args.until.is_empty() || !args.accept.is_empty() {
         return Ok(None);
     }
     let batch = build_batch(args)?;
@@ -195,17 +208,28 @@ pub(super) fn load_jobs(
     mut batch: Batch,
     context: BatchFileContext,
 ) -> Result<Batch, CliError> {
-    batch.settings.reuse_results = args.reuse || !args.force.is_empty();
+    batch.settings.reuse_results = args.reuse;
     batch.settings.updates_conda = args.update_conda;
     // With `--json`, stdout must contain only the summary.
-    if batch.output.json {
+    if args.no_output {
+        let (order, tag) = (OutputOrder::Completion, LineTag::None);
+        batch.output.mode = TaskOutputMode::Grouped { order, tag, destination: OutputDestination::Discard };
+    } else if batch.output.json {
         batch.output.mode.store_instead();
     }
-    let context = BatchFileContext { allows_large_jobs: args.allow_large_jobs, variables: args.set.clone(), ..context };
-    let env = parse_env_vars(&args.env)?;
+    let (variables, env) = (args.set.clone(), parse_env_arguments(&args.env)?);
+    let context = BatchFileContext { allows_large_jobs: args.allow_large_jobs, variables, env, ..context };
     let (batch_dir, frontend) = (args.common.storage.batch_dir.as_deref(), &*frontend::terminal());
-    let selection = Selection { only: &args.only, until: &args.until, forced: &args.force, batch_dir, frontend };
-    Ok(batch_file::load(batch, &BatchFileRequest { path, display_path: &args.file, selection, context, env })?)
+    let selection = Selection {
+        only: &args.only,
+        until: &args.until,
+        forced: &args.force,
+        accepted: &args.accept,
+        is_fresh: args.fresh,
+        batch_dir,
+        frontend,
+    };
+    Ok(batch_file::load(batch, &BatchFileRequest { path, display_path: &args.file, selection, context })?)
 }
 
 fn count_tasks(job: &Job) -> Result<u64, titan_config::Error> {

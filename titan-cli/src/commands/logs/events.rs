@@ -195,6 +195,7 @@ impl EventDecoder<'_> {
             | JournalEntry::TaskSigned { .. }
             | JournalEntry::TaskReused { .. }
             | JournalEntry::NamedFilesChecked { .. }
+            | JournalEntry::LocaleChosen { .. }
             | JournalEntry::OutputsWithdrawn { .. }
             | JournalEntry::RowsRead(_)
             | JournalEntry::Reopened { .. }

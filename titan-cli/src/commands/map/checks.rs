@@ -9,7 +9,7 @@ use titan_config::text::printable;
 use titan_lifecycle::logs::results;
 use titan_platform::programs::program_exists;
 use titan_spec::batch::Batch;
-use titan_spec::batch::job::EnvVar;
+use titan_spec::batch::job::{EnvArgument, EnvVar};
 
 use super::args::MapArgs;
 use super::gnu;
@@ -57,24 +57,27 @@ pub(super) fn check_options(args: &MapArgs) -> Result<(), CliError> {
 }
 
 /// Parses the `--env NAME[=VALUE]` arguments. A name without a value must be set in the local environment.
-pub(crate) fn parse_env_vars(args: &[OsString]) -> Result<Vec<EnvVar>, CliError> {
-    args.iter().map(|arg| parse_env_var(arg)).collect()
+pub(crate) fn parse_env_arguments(args: &[OsString]) -> Result<Vec<EnvArgument>, CliError> {
+    args.iter().map(|arg| parse_env_argument(arg)).collect()
 }
 
-fn parse_env_var(arg: &OsStr) -> Result<EnvVar, CliError> {
+fn parse_env_argument(arg: &OsStr) -> Result<EnvArgument, CliError> {
     let bytes = arg.as_bytes();
     if let Some(equals_index) = bytes.iter().position(|byte| *byte == b'=') {
         if equals_index == 0 {
             let message = format!("--env {}: the variable name is missing", arg.display());
             return Err(CliError::with_hint(exit::USAGE, message, "use --env NAME=VALUE"));
         }
-        return Ok(new_env_var(&bytes[..equals_index], &bytes[equals_index + 1..]));
+        return Ok(EnvArgument {
+            is_literal: false,
+            ..literal_env(&bytes[..equals_index], &bytes[equals_index + 1..])
+        });
     }
     // Without a value, the name refers to a local environment variable, or else to an exported bash function.
     let function_var = bash_function_var(bytes);
     match (std::env::var_os(arg), std::env::var_os(OsStr::from_bytes(&function_var))) {
-        (Some(value), _) if !arg.is_empty() => Ok(new_env_var(bytes, value.as_bytes())),
-        (_, Some(value)) => Ok(new_env_var(&function_var, value.as_bytes())),
+        (Some(value), _) if !arg.is_empty() => Ok(literal_env(bytes, value.as_bytes())),
+        (_, Some(value)) => Ok(literal_env(&function_var, value.as_bytes())),
         _ => {
             let message = format!("--env {}: the variable is not set in the local environment", arg.display());
             Err(CliError::with_hint(exit::USAGE, message, "use --env NAME=VALUE, or export the variable first"))
@@ -82,8 +85,8 @@ fn parse_env_var(arg: &OsStr) -> Result<EnvVar, CliError> {
     }
 }
 
-pub(crate) fn new_env_var(name: &[u8], value: &[u8]) -> EnvVar {
-    EnvVar { name: name.to_vec(), value: value.into() }
+pub(crate) fn literal_env(name: &[u8], value: &[u8]) -> EnvArgument {
+    EnvArgument { name: name.to_vec(), value: value.to_vec(), is_literal: true }
 }
 
 /// Returns the name of the variable in which bash exports a function (`export -f`).

@@ -3,7 +3,7 @@
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStrExt;
 
-use titan_config::templates::parser::TemplateParser;
+use titan_config::templates::value_scope::ValueScope;
 use titan_config::text::shorten;
 use titan_config::values::combine::ValueRow;
 
@@ -39,12 +39,12 @@ pub(super) fn find_mistyped_separator(args: &MapArgs, has_sources: bool) -> Opti
 pub(super) fn find_misread_braces(
     args: &MapArgs,
     command: &[OsString],
-    parser: &TemplateParser<'_>,
+    scope: &ValueScope<'_>,
     first_row: Option<&ValueRow>,
 ) -> Option<String> {
     let texts: Vec<_> = command.iter().chain(&args.values.script).map(|arg| arg.to_string_lossy()).collect();
     let text = texts.join(" ");
-    let has_placeholder = |text: &str| parser.parse(text.as_bytes()).is_ok_and(|template| template.has_placeholders());
+    let has_placeholder = |text: &str| scope.parse(text.as_bytes()).is_ok_and(|template| template.has_placeholders());
     let first_line = String::from_utf8_lossy(&first_row.map(|row| row.join(&b',')).unwrap_or_default()).into_owned();
     let has_own_braces =
         text.contains('(') || text.split([' ', '/', '|']).any(|word| PROGRAMS_WITH_BRACES.contains(&word));

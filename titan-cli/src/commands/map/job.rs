@@ -7,17 +7,17 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
 use rustix::fs::FileType;
-use titan_config::templates::parser::{PlaceholderError, TemplateParser};
 use titan_config::templates::shell::quote_for_message;
+use titan_config::templates::value_scope::{ValuePlaceholderError, ValueScope};
 use titan_config::templates::{ShellTemplate, Template};
 use titan_config::text::printable;
 use titan_config::{Diagnostic, Error};
 use titan_manager::ResourceRequest;
 use titan_spec::batch::builder::{JobError, JobErrorKind, JobOption};
-use titan_spec::batch::job::EnvVar;
+use titan_spec::batch::job::{EnvArgument, EnvVar};
 use titan_spec::batch::persistent::PersistentError;
 use titan_spec::batch::{Batch, InputSpec, Job, JobBuilder, LimitTemplates, PathTemplate, RunSpec, StdinSpec, Workdir};
-use titan_spec::batch::{Limits, PackageEnvironment, VenvSource};
+use titan_spec::batch::{JobOrigin, Limits, PackageEnvironment, ScriptRules, VenvSource};
 use titan_spec::glob::ExcludePattern;
 use titan_spec::paths::{DeclaredInput, InputKind, PathError};
 use titan_spec::project_dir::ProjectDir;
@@ -28,20 +28,20 @@ use crate::exit::{self, CliError};
 
 /// Builds the job, without its values.
 ///
-/// `parser` defines the available placeholders. `chunk_stdin` is the stdin of the tasks with `--pipe` or `--pipepart`.
+/// `scope` defines the available placeholders. `chunk_stdin` is the stdin of the tasks with `--pipe` or `--pipepart`.
 pub(crate) fn build(
     args: &MapArgs,
     batch: &Batch,
     command: &[OsString],
-    parser: &TemplateParser<'_>,
-    env: Vec<EnvVar>,
+    scope: &ValueScope<'_>,
+    env: &[EnvArgument],
     chunk_stdin: Option<StdinSpec>,
 ) -> Result<Job, CliError> {
     let MapArgs { values, files, process, printing, .. } = args;
     let should_append_values = values.max_args != Some(0) && !args.split.is_active() && !process.persistent;
-    let to_template = |text: &OsString| parse_template(text, parser);
+    let to_template = |text: &OsString| parse_template(text, scope);
     // `--trc PATTERN` is shorthand for `-i {} -o PATTERN`.
-    let trc_input = (!files.trc.is_empty()).then(|| OsStr::from_bytes(parser.default_placeholder).to_owned());
+    let trc_input = (!files.trc.is_empty()).then(|| OsStr::from_bytes(scope.syntax.default_placeholder).to_owned());
     let to_path = |text: &OsString| to_template(text).map(PathTemplate::from);
     let inputs = files.inputs.iter().chain(&trc_input).map(|text| to_path(text).map(InputSpec::Path));
     let exclude_patterns = files
@@ -56,15 +56,16 @@ pub(crate) fn build(
         Ok(input) => Ok(DeclaredInput { kind: InputKind::Package, ..input }),
         Err(error) => Err(usage_error("--package", &error)),
     });
-    let parse_limit = |text: &str| parse_template(text.as_ref(), parser);
+    let parse_limit = |text: &str| parse_template(text.as_ref(), scope);
     let job = Job {
         name: "map".to_owned(),
         run: match &values.script {
-            Some(script) => RunSpec::Shell(parse_script(script.as_bytes(), parser, should_append_values)?),
+            Some(script) => RunSpec::Shell(parse_script(script.as_bytes(), scope, should_append_values)?),
             None if command.is_empty() => RunSpec::Shell(ShellTemplate::of_values()),
-            None => RunSpec::Command(parse_command(command, parser, should_append_values)?),
+            None => RunSpec::Command(parse_command(command, scope, should_append_values)?),
         },
         interpreter: values.interpreter.clone(),
+        script_rules: if scope.syntax.is_stored { ScriptRules::Unchecked } else { ScriptRules::Sh },
         is_persistent: process.persistent,
         is_embedded: process.embedded,
         environment: PackageEnvironment { python_version: process.python, ..PackageEnvironment::default() },
@@ -75,7 +76,7 @@ pub(crate) fn build(
         },
         inputs: inputs.collect::<Result<_, _>>()?,
         outputs: files.outputs.iter().chain(&files.trc).map(to_path).collect::<Result<_, _>>()?,
-        env,
+        env: env.iter().map(|argument| parse_env_value(argument, scope)).collect::<Result<_, _>>()?,
         setup: process.setup.as_ref().map(|setup| setup.as_bytes().to_vec()),
         limits: Limits {
             request: ResourceRequest {
@@ -163,6 +164,10 @@ fn convert_job_error(JobError { option, kind }: &JobError, MapArgs { files, proc
             (format!("{flag}: {kind}"), "to upload and download a project, use --sync")
         }
         JobErrorKind::NoScript => (format!("{flag}: {kind}"), "pass the command as a script: -s 'SCRIPT'"),
+        JobErrorKind::Script(error) => {
+            let message = if *option == JobOption::Setup { format!("{flag}: {kind}") } else { kind.to_string() };
+            return CliError::with_hint(exit::USAGE, message, error.hint_for(JobOrigin::CommandLine));
+        }
         JobErrorKind::Limit(error) => {
             return Error::from(usage_error(flag, kind)).with_optional_hint(error.hint()).into();
         }
@@ -185,48 +190,53 @@ fn usage_error(flag: &str, message: &dyn Display) -> CliError {
 /// Parses a program and its arguments. If they have no placeholder and `should_append_values` is set, appends `{}`.
 fn parse_command(
     args: &[OsString],
-    parser: &TemplateParser<'_>,
+    scope: &ValueScope<'_>,
     should_append_values: bool,
 ) -> Result<Vec<Template>, CliError> {
-    let mut templates = args.iter().map(|arg| parse_template(arg, parser)).collect::<Result<Vec<_>, _>>()?;
+    let mut templates = args.iter().map(|arg| parse_template(arg, scope)).collect::<Result<Vec<_>, _>>()?;
     if !templates.iter().any(Template::has_placeholders) && should_append_values {
-        templates.push(parser.parse(parser.default_placeholder).expect("the default placeholder is always valid"));
+        templates.push(scope.parse(scope.syntax.default_placeholder).expect("the default placeholder is always valid"));
     }
     Ok(templates)
 }
 
 /// Parses a shell script. If it has no placeholder and `should_append_values` is set, appends `{}`.
-fn parse_script(
-    script: &[u8],
-    parser: &TemplateParser<'_>,
-    should_append_values: bool,
-) -> Result<ShellTemplate, CliError> {
+fn parse_script(script: &[u8], scope: &ValueScope<'_>, should_append_values: bool) -> Result<ShellTemplate, CliError> {
     let parse = |script: &[u8]| {
-        let result = parser.parse_with_offsets(script);
+        let result = scope.parse_with_offsets(script);
         result.map_err(|error| placeholder_error(&String::from_utf8_lossy(script), &error))
     };
-    let script_with_placeholder = [script.trim_ascii_end(), b" ", parser.default_placeholder].concat();
+    let script_with_placeholder = [script.trim_ascii_end(), b" ", scope.syntax.default_placeholder].concat();
     let mut script = script;
-    let (mut template, mut placeholder_offsets) = parse(script)?;
-    if !template.has_placeholders() && should_append_values {
-        (template, placeholder_offsets) = parse(&script_with_placeholder)?;
+    let mut parsed = parse(script)?;
+    if !parsed.template.has_placeholders() && should_append_values {
+        parsed = parse(&script_with_placeholder)?;
         script = &script_with_placeholder;
     }
-    ShellTemplate::new(template).map_err(|error| {
+    ShellTemplate::new(parsed.template).map_err(|error| {
         let text = String::from_utf8_lossy(script);
-        let offset = placeholder_offsets.get(error.index).copied().unwrap_or(0);
+        let offset = parsed.offsets.get(error.index).copied().unwrap_or(0);
         error_with_caret(&text, offset, &format!("cannot use a placeholder at this position: {}", error.reason))
     })
 }
 
-fn parse_template(arg: &OsStr, parser: &TemplateParser<'_>) -> Result<Template, CliError> {
-    parser.parse(arg.as_bytes()).map_err(|error| placeholder_error(&arg.to_string_lossy(), &error))
+fn parse_template(arg: &OsStr, scope: &ValueScope<'_>) -> Result<Template, CliError> {
+    scope.parse(arg.as_bytes()).map_err(|error| placeholder_error(&arg.to_string_lossy(), &error))
+}
+
+/// The error omits the value, which may be a secret.
+fn parse_env_value(argument: &EnvArgument, scope: &ValueScope<'_>) -> Result<EnvVar, CliError> {
+    argument.parse(|text| scope.parse(text)).map_err(|invalid| {
+        let name = printable(&String::from_utf8_lossy(&argument.name));
+        let hint = format!("to pass the value unchanged, export the variable, and write only --env {name}");
+        CliError::with_hint(exit::USAGE, format!("--env {name}: {}", invalid.error.problem), hint)
+    })
 }
 
 /// Parses the value of `--tagstring`, which is the prefix for output lines. In the value, `\t` stands for a tab.
-pub(super) fn parse_tagstring(text: &OsStr, parser: &TemplateParser<'_>) -> Result<Template, CliError> {
+pub(super) fn parse_tagstring(text: &OsStr, scope: &ValueScope<'_>) -> Result<Template, CliError> {
     let unescaped_text = text.to_str().map_or_else(|| text.to_owned(), |text| text.replace("\\t", "\t").into());
-    let template = parse_template(&unescaped_text, parser)?;
+    let template = parse_template(&unescaped_text, scope)?;
     if template.uses_slot() {
         return Err(CliError::with_hint(exit::USAGE, "--tagstring cannot contain the slot number", "use {#} instead"));
     }
@@ -307,8 +317,9 @@ fn is_executable(path: &Path) -> bool {
     std::fs::metadata(path).is_ok_and(|metadata| metadata.is_file() && metadata.permissions().mode() & 0o111 != 0)
 }
 
-fn placeholder_error(arg: &str, error: &PlaceholderError) -> CliError {
-    Error::from(error_with_caret(arg, error.offset, &error.message)).with_optional_hint(error.hint.clone()).into()
+fn placeholder_error(arg: &str, ValuePlaceholderError { offset, error }: &ValuePlaceholderError) -> CliError {
+    let hint = Some(error.hint.to_string()).filter(|hint| !hint.is_empty());
+    Error::from(error_with_caret(arg, *offset, &error.problem.to_string())).with_optional_hint(hint).into()
 }
 
 /// Returns an error that quotes the line of `text` at byte `offset`, with a caret under that position.
@@ -332,23 +343,8 @@ mod tests {
         let Some(CliCommand::Map(args)) = Cli::parse_from(format!("titan map {flags}").split(' ')).command else {
             panic!("expected a map command")
         };
-        let parser = TemplateParser {
-            default_placeholder: b"{}",
-            column_names: &[],
-            value_count: None,
-            headers: &[],
-            custom_placeholders: &[],
-            allows_regex_counts: false,
-            plus: None,
-        };
-        build(
-            &args,
-            &Batch::default(),
-            &args.command_and_sources,
-            &parser,
-            checks::parse_env_vars(&args.process.env)?,
-            None,
-        )
+        let env = checks::parse_env_arguments(&args.process.env)?;
+        build(&args, &Batch::default(), &args.command_and_sources, &ValueScope::STANDARD, &env, None)
     }
 
     #[test]

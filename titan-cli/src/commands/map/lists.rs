@@ -35,6 +35,8 @@ pub(super) fn build(
     let options = &args.values;
     let read_options = ValueReadOptions {
         detects_preamble: true,
+        accepts_crlf: true,
+        rejects_short_rows: true,
         shuffle_seed: options.shuf.then(random_seed),
         ..parse_read_options(options)?
     };

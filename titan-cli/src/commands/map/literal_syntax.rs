@@ -3,16 +3,16 @@
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
-use titan_config::templates::parser::TemplateParser;
+use titan_config::templates::value_scope::ValueScope;
 use titan_config::text::printable;
 
 use super::args::MapArgs;
 
-/// Returns a warning for each such value. `parser` defines the placeholders.
-pub(super) fn find_warnings(args: &MapArgs, parser: &TemplateParser<'_>) -> Vec<String> {
+/// Returns a warning for each such value. `scope` defines the placeholders.
+pub(super) fn find_warnings(args: &MapArgs, scope: &ValueScope<'_>) -> Vec<String> {
     let MapArgs { printing, process, common, .. } = args;
     // The parser fails only on text that looks like a placeholder.
-    let has_placeholder = |text: &[u8]| parser.parse(text).map_or(true, |template| template.has_placeholders());
+    let has_placeholder = |text: &[u8]| scope.parse(text).map_or(true, |template| template.has_placeholders());
     let one_file = "one file covers all tasks";
     let paths = [
         ("--results", printing.results.as_deref(), "each task gets a numbered directory in it"),
@@ -31,15 +31,7 @@ pub(super) fn find_warnings(args: &MapArgs, parser: &TemplateParser<'_>) -> Vec<
         };
         Some(format!("{option} {}: {problem}", printable(&path.to_string_lossy())))
     });
-    let env_warnings = process.env.iter().filter_map(|assignment| {
-        // The warning omits the value, which may be a secret.
-        let (name, value) = assignment.to_str()?.split_once('=')?;
-        let name = printable(name);
-        has_placeholder(value.as_bytes()).then(|| {
-            format!("--env {name}: placeholders are not replaced in the value; start the command with: env {name}=…")
-        })
-    });
-    path_warnings.chain(env_warnings).collect()
+    path_warnings.collect()
 }
 
 fn describe_special_path(option: &str, path: &Path) -> Option<&'static str> {
@@ -70,16 +62,8 @@ mod tests {
         let Some(CliCommand::Map(args)) = Cli::parse_from(format!("titan map {flags}").split(' ')).command else {
             panic!("expected a map command")
         };
-        let parser = TemplateParser {
-            default_placeholder: b"{}",
-            column_names: &[b"name".to_vec()],
-            value_count: Some(1),
-            headers: &[],
-            custom_placeholders: &[],
-            allows_regex_counts: false,
-            plus: None,
-        };
-        find_warnings(&args, &parser)
+        let scope = ValueScope { column_names: &[b"name".to_vec()], value_count: Some(1), ..ValueScope::STANDARD };
+        find_warnings(&args, &scope)
     }
 
     #[test]
@@ -91,7 +75,6 @@ mod tests {
             ("--report {#}.html", "--report {#}.html: placeholders"),
             ("--metrics {.}", "--metrics {.}: placeholders"),
             ("--wd {//}", "--workdir {//}: placeholders"),
-            ("--env GPU={%}", "--env GPU: placeholders"),
             ("--joblog +log", "--joblog +log: the + is part of the file name"),
             ("--joblog -", "--joblog -: this writes a file"),
             ("--results -", "--results -: this creates a directory"),

@@ -12,9 +12,10 @@ use crate::host_options::HostOptions;
 const HINT: &str =
     "move the option before the command; to pass it as a value, put --no-option-check before the command";
 
-/// Returns a warning if a value in `sources` is an option of `titan map`.
+/// Fails if a value in `sources` is a long option of `titan map`.
 ///
-/// Fails if ignoring that option would run tasks that the user wants to prevent, or run them on the wrong hosts.
+/// Every program has short options, so one of those causes only a warning, unless ignoring it would run tasks that the
+/// user wants to prevent, or run them on the wrong hosts.
 pub(super) fn check(sources: &[ListSource]) -> Result<Option<String>, CliError> {
     let suspects: Vec<Suspect> = sources.iter().flat_map(find_suspects).collect();
     // Building the parser again takes time, and few values start with a dash.
@@ -34,7 +35,8 @@ pub(super) fn check(sources: &[ListSource]) -> Result<Option<String>, CliError> 
     for suspect in &suspects {
         let matched_options = suspect.find_options(&options, is_critical);
         let value = shorten(&suspect.text);
-        if matched_options.iter().copied().any(is_critical) {
+        let is_long_option = suspect.text.starts_with("--") && !matched_options.is_empty();
+        if is_long_option || matched_options.iter().copied().any(is_critical) {
             let message = format!("'{value}' is an option of Titan, but at this position it would be a value");
             return Err(CliError::with_hint(exit::USAGE, message, HINT));
         }
@@ -48,34 +50,33 @@ pub(super) fn check(sources: &[ListSource]) -> Result<Option<String>, CliError> 
 /// A value or file name that starts with a dash.
 struct Suspect {
     text: String,
-    /// Whether its source consists only of options, as in `::: -O2 -v`, which are probably meant for the command.
-    is_in_option_sweep: bool,
 }
 
 fn find_suspects(source: &ListSource) -> Vec<Suspect> {
-    let (args, is_in_option_sweep): (Vec<&[u8]>, bool) = match &source.kind {
-        ListSourceKind::Values(values) => (
-            values.iter().map(Vec::as_slice).collect(),
-            values.iter().all(|value| value.is_empty() || value.starts_with(b"-")),
-        ),
-        ListSourceKind::File(path) => (vec![path.as_os_str().as_encoded_bytes()], false),
+    let args: Vec<&[u8]> = match &source.kind {
+        // A source such as `::: -O2 --verbose` is a list of options for the command.
+        ListSourceKind::Values(values) if values.iter().all(|value| is_option_or_empty(value)) => {
+            return Vec::new();
+        }
+        ListSourceKind::Values(values) => values.iter().map(Vec::as_slice).collect(),
+        ListSourceKind::File(path) => vec![path.as_os_str().as_encoded_bytes()],
         _ => return Vec::new(),
     };
     // Negative numbers are ordinary values, even though `-0` is an option.
     let args = args.into_iter().filter(|arg| matches!(arg, [b'-', b'-' | b'a'..=b'z' | b'A'..=b'Z', ..]));
-    args.map(|arg| Suspect { text: String::from_utf8_lossy(arg).into_owned(), is_in_option_sweep }).collect()
+    args.map(|arg| Suspect { text: String::from_utf8_lossy(arg).into_owned() }).collect()
+}
+
+fn is_option_or_empty(value: &[u8]) -> bool {
+    let is_negative_number = matches!(value, [b'-', b'0'..=b'9' | b'.', ..]);
+    value.is_empty() || (value.starts_with(b"-") && !is_negative_number)
 }
 
 impl Suspect {
     /// Returns the options that the user probably meant, of which `-kv` has two.
     fn find_options<'a>(&self, options: &[&'a Arg], is_critical: impl Fn(&Arg) -> bool) -> Vec<&'a Arg> {
         if let Some(long) = self.text.strip_prefix("--") {
-            let option = find_long(options, long.split_once('=').map_or(long, |(name, _)| name));
-            return option.into_iter().filter(|option| !(self.is_in_option_sweep && option.is_hide_set())).collect();
-        }
-        // Every program has short options, so they are Titan's only if they stand out from the other values.
-        if self.is_in_option_sweep {
-            return Vec::new();
+            return Vec::from_iter(find_long(options, long.split_once('=').map_or(long, |(name, _)| name)));
         }
         let mut matched_options = Vec::new();
         let mut letters = self.text.chars().skip(1);
@@ -105,10 +106,14 @@ mod tests {
     }
 
     #[test]
-    fn dry_run_help_and_host_selection_are_rejected() {
+    fn long_options_help_and_host_selection_are_rejected() {
         for line in [
             "::: a b --dry-run",
-            "::: --dryrun",
+            "::: a --dryrun",
+            "::: 1 2 --retries 3",
+            "::: -1 -2 --keep-order",
+            "::: --retries 3",
+            ":::: list --json",
             "::: a --json --help",
             "::: a -h",
             "::: a :::+ b --hosts=x",
@@ -126,12 +131,11 @@ mod tests {
     }
 
     #[test]
-    fn other_options_cause_a_warning() {
-        for value in ["--json", "--retries=3", "--jobs", "--no-prompt", "--eta", "-k", "-vv", "-j", "-j4", "-kP8"] {
+    fn other_short_options_cause_a_warning() {
+        for value in ["-k", "-vv", "-j", "-j4", "-kP8"] {
             let warning = check_line(&format!("::: a {value}")).unwrap().unwrap_or_default();
             assert!(warning.starts_with(&format!("'{value}' is used as a value")), "{value}: {warning}");
         }
-        assert!(check_line("::: --tag").unwrap().is_some());
     }
 
     #[test]
@@ -141,6 +145,7 @@ mod tests {
             "::: a.c ::: -O2 -v -S -h",
             ":::  -v",
             "::: --foo --bar",
+            "::: --help --json --dry-run",
             "::: none -O2 -std=c99 -march=native -Iinclude --fast",
             "::: 1 -1 -0 -0.5 -inf - --",
             ":::: -",

@@ -33,7 +33,8 @@ use std::path::PathBuf;
 use titan_config::Error;
 use titan_config::templates::Template;
 use titan_config::templates::packing::PackingLimits;
-use titan_config::templates::parser::{PlusOptions, TemplateParser};
+use titan_config::templates::parser::{PlusOptions, Syntax};
+use titan_config::templates::value_scope::ValueScope;
 use titan_config::values::combine::TaskInputs;
 use titan_config::values::header::TableHeader;
 use titan_engine::tasks::feed::ValueObserver;
@@ -41,9 +42,8 @@ use titan_engine::tasks::spec::workdir;
 use titan_lifecycle::logs::joblog_resume::{self, LoggedTasks};
 use titan_lifecycle::logs::previous_batch;
 use titan_lifecycle::logs::unlogged_results::UnloggedResults;
-use titan_lifecycle::{NewBatch, OpenBatch, StartOptions, scripts};
+use titan_lifecycle::{NewBatch, OpenBatch, StartOptions};
 use titan_proto::command::{CommandArg, TaskWorkdir};
-use titan_spec::batch::job::expand_command;
 use titan_spec::batch::output::{LineTag, OutputDestination, OutputOrder, TaskOutputMode};
 use titan_spec::batch::{
     Batch, BatchKind, BatchSettings, Job, JobValues, ListSource, ListSourceKind, OutputSettings, StdinSpec, ValueLists,
@@ -58,7 +58,7 @@ use args::{MAX_COMMAND_BYTES, MapArgs};
 
 /// Number of tasks whose values are inspected for warnings.
 const INSPECTED_ROWS: usize = 100;
-/// Number of tasks whose limits are validated before the batch starts. A later task with invalid limits fails.
+/// Number of tasks whose values are validated before the batch starts. A later task with invalid values fails.
 const VALIDATED_ROWS: usize = 100_000;
 
 /// Runs `titan map`, and returns the exit code.
@@ -76,7 +76,6 @@ pub(crate) fn run(args: &MapArgs) -> Result<u8, CliError> {
     checks::check_options(args)?;
     reporting.warn(command_mistakes::find_mistyped_separator(args, !inline_sources.is_empty()));
     job::check_command(&command, !inline_sources.is_empty(), args, &batch)?;
-    reporting.warn(gnu::shell_syntax_warning(&command));
     let sources = collect_sources(args, inline_sources)?;
     let chunk_stdin = args.split.chunk_stdin(&sources)?;
     reporting.warn(unused_stdin::find_warning(args, &command, &sources));
@@ -96,26 +95,26 @@ pub(crate) fn run(args: &MapArgs) -> Result<u8, CliError> {
     let first_rows = task_inputs.peek(if can_read_ahead { INSPECTED_ROWS } else { 0 });
     let column_names: Vec<_> = task_inputs.headers.iter().flat_map(TableHeader::names).cloned().collect();
     let task_count = if value_options.is_packed() { None } else { task_inputs.task_count };
-    let parser = TemplateParser {
-        default_placeholder: value_options.replace.as_deref().map_or(b"{}", OsStrExt::as_bytes),
+    let scope = ValueScope {
+        syntax: Syntax {
+            default_placeholder: value_options.replace.as_deref().map_or(b"{}", OsStrExt::as_bytes),
+            custom_placeholders: &args.gnu.custom_placeholders,
+            plus: value_options.plus.then_some(PlusOptions { task_count }),
+            ..ValueScope::STANDARD.syntax
+        },
         column_names: &column_names,
         value_count: task_inputs.values_per_task,
         headers: &task_inputs.headers,
-        custom_placeholders: &args.gnu.custom_placeholders,
         allows_regex_counts: value_options.replace.is_some() || args.split.is_active(),
-        plus: value_options.plus.then_some(PlusOptions { task_count }),
     };
-    reporting.warn(literal_syntax::find_warnings(args, &parser));
-    reporting.warn(command_mistakes::find_misread_braces(args, &command, &parser, first_rows.first()));
+    reporting.warn(literal_syntax::find_warnings(args, &scope));
+    reporting.warn(command_mistakes::find_misread_braces(args, &command, &scope, first_rows.first()));
     if let Some(text) = &args.printing.tagstring {
-        batch.output.mode = task_output_mode(args, Some(job::parse_tagstring(text, &parser)?));
+        batch.output.mode = task_output_mode(args, Some(job::parse_tagstring(text, &scope)?));
     }
-    let env = checks::parse_env_vars(&args.process.env)?;
-    let mut job = job::build(args, &batch, &command, &parser, env, chunk_stdin)?;
-    if command.is_empty() && value_options.script.is_none() {
-        reporting
-            .warn(first_rows.iter().find_map(|row| scripts::find_warning(&batch, &job, "a command", &row.join(&b' '))));
-    }
+    let env = checks::parse_env_arguments(&args.process.env)?;
+    let mut job = job::build(args, &batch, &command, &scope, &env, chunk_stdin)?;
+    reporting.warn(gnu::shell_syntax_warning(&command));
     if let Some(mode) = value_options.pack_mode() {
         let max_bytes = value_options.max_chars.unwrap_or(MAX_COMMAND_BYTES) as usize;
         let packing = job.enable_packing(mode, max_bytes, slot_count).map_err(Error::from)?;
@@ -127,10 +126,8 @@ pub(crate) fn run(args: &MapArgs) -> Result<u8, CliError> {
     if let Some(error) = task_inputs.early_error.take() {
         return Err(Error::from(error).into());
     }
-    if can_read_ahead && job.limits.templates.has_placeholders() {
-        for (task_number, values) in (1..).zip(task_inputs.peek(VALIDATED_ROWS)) {
-            job.limits.for_row(&values, task_number).map_err(Error::from)?;
-        }
+    if can_read_ahead {
+        check_values(&job, &mut task_inputs)?;
     }
     set_jobs(args, &mut batch, job)?;
     let value_observer = check_first_tasks(args, &batch, &mut task_inputs)?;
@@ -141,7 +138,6 @@ pub(crate) fn run(args: &MapArgs) -> Result<u8, CliError> {
         _ => LoggedTasks::new(),
     };
     if args.printing.dry_run {
-        scripts::warn(&batch, &*frontend::terminal());
         return dry_run::dry_run(&batch, task_inputs.values, &logged_tasks);
     }
     let storage_dir = args.common.storage.batch_dir.as_deref();
@@ -268,6 +264,19 @@ pub(crate) fn set_jobs(args: &MapArgs, batch: &mut Batch, job: Job) -> Result<()
     Ok(())
 }
 
+/// Rejects the values with which one of the first tasks would fail before it starts.
+fn check_values(job: &Job, task_inputs: &mut TaskInputs) -> Result<(), Error> {
+    if job.limits.templates.has_placeholders() || job.runs_values() || job.templates().any(Template::rounds_numbers) {
+        for (number, values) in (1..).zip(task_inputs.peek(VALIDATED_ROWS)) {
+            let for_task = |error: Error| error.map_message(|message| format!("task {number}: {message}"));
+            job.check_numbers(&values).map_err(|error| for_task(error.into()))?;
+            job.check_value_script(&values).map_err(|error| for_task(error.into()))?;
+            job.limits.for_row(&values, number)?;
+        }
+    }
+    Ok(())
+}
+
 /// Checks the command and files of the first tasks.
 ///
 /// If the number of tasks is unknown, as with a pipe, no values are read, because reading could block.
@@ -289,12 +298,7 @@ fn check_first_tasks(
     let first_values = prefetched_values.into_iter().next();
     let command = match &job.run {
         titan_spec::batch::RunSpec::Command(_) => {
-            expand_command(
-                &job.run,
-                job.interpreter.as_ref(),
-                first_values.as_deref().unwrap_or_default(),
-                /* task number */ 1,
-            )
+            job.expand_command(first_values.as_deref().unwrap_or_default(), /* task number */ 1, None)
         }
         _ => Vec::new(),
     };

@@ -18,7 +18,6 @@ use titan_engine::tasks::feed::ValueObserver;
 use titan_project::files::{TaskFiles, listing};
 use titan_project::snapshot::list_shared_inputs;
 use titan_proto::files::{LocalPath, escape_glob};
-use titan_spec::batch::job::expand_command;
 use titan_spec::batch::{Batch, Job};
 
 use crate::exit::{self, CliError};
@@ -135,7 +134,7 @@ pub(super) fn check(
 
 /// Returns true if the command names `path` only after `>`. The local file is then usually the output of an earlier run.
 fn is_only_written(job: &Job, values: &ValueRow, path: &[u8]) -> bool {
-    let args = expand_command(&job.run, job.interpreter.as_ref(), values, /* task number */ 1);
+    let args = job.expand_command(values, /* task number */ 1, None);
     let args: Vec<Vec<u8>> = args.into_iter().map(|arg| arg.text).collect();
     !named_paths(&args).contains(&escape_glob(path))
 }

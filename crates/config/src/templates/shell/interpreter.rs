@@ -19,6 +19,22 @@ pub struct Interpreter {
 }
 
 impl Interpreter {
+    pub fn system_sh() -> Self {
+        Self { program: "/bin/sh".to_owned(), options: Vec::new() }
+    }
+
+    /// Returns `bash -euo pipefail`, in which a failed command or an unset variable stops the script.
+    pub fn strict_bash() -> Self {
+        Self { program: "bash".to_owned(), options: vec!["-euo".to_owned(), "pipefail".to_owned()] }
+    }
+
+    /// Returns a command that sets the options in a running shell. The long options apply only when a shell starts.
+    pub fn set_command(&self) -> Option<String> {
+        let options: Vec<&str> =
+            self.options.iter().map(String::as_str).filter(|option| !option.starts_with("--")).collect();
+        (!options.is_empty()).then(|| format!("set {}", options.join(" ")))
+    }
+
     /// Parses a command line. A leading `env`, as in a `#!` line, and a final `-c` are redundant.
     pub fn parse(text: &str) -> Result<Self, ValueError> {
         let syntax_error = || ValueError::new("expected a shell and its options", "for example: bash -euo pipefail");

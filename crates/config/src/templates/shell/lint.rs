@@ -1,13 +1,11 @@
-//! Finds the parts of a script that hide an error. These are heuristics, so use them only for messages.
+//! Finds the parts of a script that mean one thing to Bash and another to `sh`, and the scripts that hide errors.
 
 use std::sync::LazyLock;
 
 use regex::Regex;
 
-use super::scanner::{ShellConstruct, ShellScanner, WORD_DELIMITERS};
-
-/// Matches the text before the name of a command.
-const COMMAND_START: &str = r"(?:^|[\n;&|({!]|\b(?:if|then|elif|else|while|until|do)\s)\s*";
+use super::mask::{COMMAND_START, MaskedText, compile, mask};
+use super::scanner::{ShellConstruct, ShellScanner};
 
 /// Unquoted Bash syntax after which dash continues, with another meaning or with a command that is not found. Syntax
 /// errors are left out, because they fail the task. The group that matches is the text to show.
@@ -25,89 +23,89 @@ static BASH_SYNTAX: LazyLock<Regex> = LazyLock::new(|| {
     ))
 });
 
+/// Expansions that only Bash has. Inside `$(…)` or a pipe, dash's error does not fail the script.
+static BASH_EXPANSION: LazyLock<Regex> = LazyLock::new(|| compile(r"\$\{(?:!\w|\w+(?:[\^,/\[]|:[\d $(]))[^}]*\}"));
+
 /// Variables that only Bash sets.
 static BASH_VARIABLE: LazyLock<Regex> =
     LazyLock::new(|| compile(r"\$[{( ]*(RANDOM|SECONDS|PIPESTATUS|BASHPID|HOSTNAME|OSTYPE|E?UID)\b"));
 
-fn compile(pattern: &str) -> Regex {
-    Regex::new(pattern).expect("the pattern is valid")
-}
-
-/// Returns a piece of Bash syntax in `script` that another `sh` misreads without failing.
-pub fn find_bash_syntax(script: &[u8]) -> Option<String> {
-    if let Some(captures) = BASH_SYNTAX.captures(&mask(script, is_unquoted)) {
+/// Returns a piece of Bash syntax in `script` that another `sh` misreads without failing. `is_set` selects the variables
+/// that the script gets from its job.
+pub fn find_bash_syntax(script: &[u8], is_set: &dyn Fn(&str) -> bool) -> Option<String> {
+    if let Some(captures) = BASH_SYNTAX.captures(&mask(script, MaskedText::Unquoted)) {
         let group = captures.iter().skip(1).flatten().next()?;
         return Some(String::from_utf8_lossy(&script[group.range()]).into_owned());
     }
-    let expanded_text = mask(script, |construct| construct != ShellConstruct::SingleQuotes);
+    let expanded_text = mask(script, MaskedText::Expanded);
+    if let Some(expansion) = BASH_EXPANSION.find(&expanded_text) {
+        return Some(String::from_utf8_lossy(&script[expansion.range()]).into_owned());
+    }
     let mut names = BASH_VARIABLE.captures_iter(&expanded_text).map(|captures| captures[1].to_owned());
-    names.find(|name| !expanded_text.contains(&format!("{name}="))).map(|name| format!("${name}"))
+    names.find(|name| !is_set(name) && !expanded_text.contains(&format!("{name}="))).map(|name| format!("${name}"))
+}
+
+/// Returns a backslash escape that dash's `echo` would replace in `script`, and Bash's would not.
+pub fn find_echo_escape(script: &[u8]) -> Option<String> {
+    static ECHO: LazyLock<Regex> =
+        LazyLock::new(|| compile(&format!(r"(?:{COMMAND_START}|\)\s*)echo[ \t]+(-n?[eE]n?\s)?")));
+    let text = mask(script, MaskedText::Unquoted);
+    let commands = ECHO.captures_iter(&text).filter(|captures| captures.get(1).is_none());
+    commands.map(|captures| literal_arguments(&script[captures.get_match().end()..])).find_map(|arguments| {
+        let escape = arguments.windows(2).find(|pair| pair[0] == b'\\' && b"abcefnrtv01234567\\".contains(&pair[1]))?;
+        Some(String::from_utf8_lossy(escape).into_owned())
+    })
+}
+
+/// Returns the text that a command gets from the `arguments` at the start of a script, without any expansions.
+fn literal_arguments(arguments: &[u8]) -> Vec<u8> {
+    let mut scanner = ShellScanner::new(arguments);
+    let mut text = Vec::new();
+    while scanner.offset < arguments.len() {
+        let (start, construct, depth) = (scanner.offset, scanner.current_construct(), scanner.depth());
+        scanner.step(arguments.len());
+        match (construct, &arguments[start..scanner.offset]) {
+            (ShellConstruct::TopLevel, b"&") if arguments[..start].ends_with(b">") => {}
+            (ShellConstruct::TopLevel | ShellConstruct::Comment, [b'\n' | b';' | b'&' | b'|' | b')']) => break,
+            _ if depth > 1 => {}
+            (ShellConstruct::TopLevel, [b'\\', byte])
+            | (ShellConstruct::DoubleQuotes, [b'\\', byte @ (b'\\' | b'"' | b'$' | b'`' | b'\n')]) => {
+                text.push(*byte);
+            }
+            (ShellConstruct::TopLevel, [byte]) => text.push(*byte),
+            (ShellConstruct::SingleQuotes | ShellConstruct::DoubleQuotes, token) => text.extend(token),
+            _ => {}
+        }
+    }
+    text
+}
+
+/// Returns the plain words with which the commands of a script start.
+pub fn command_names(script: &[u8]) -> Vec<String> {
+    static COMMAND: LazyLock<Regex> =
+        LazyLock::new(|| compile(r"(?:^|[\n;&|({!`])\s*(?:(?:if|then|elif|else|while|until|do|time)\s+)*([\w.:-]+)"));
+    COMMAND.captures_iter(&String::from_utf8_lossy(script)).map(|captures| captures[1].to_owned()).collect()
 }
 
 /// Returns `true` if the script has several commands, and continues after one has failed. `options` are the shell's.
 pub fn continues_after_errors(script: &[u8], options: &[String]) -> bool {
     static EXIT_ON_ERROR: LazyLock<Regex> = LazyLock::new(|| compile(r"\bset\b[^\n;]*\s(?:-[a-zA-Z]*e|errexit)"));
     static SEQUENCE: LazyLock<Regex> = LazyLock::new(|| compile(r"[^\s&|]\s*[;\n]\s*\S"));
-    let text = mask(script, is_unquoted);
+    let text = mask(script, MaskedText::Unquoted);
     SEQUENCE.is_match(&text) && !EXIT_ON_ERROR.is_match(&format!("set {}\n{text}", options.join(" ")))
-}
-
-fn is_unquoted(construct: ShellConstruct) -> bool {
-    matches!(construct, ShellConstruct::TopLevel | ShellConstruct::CommandSubstitution(_))
-}
-
-/// Returns ASCII text of the script's length, in which only the constructs that `is_visible` selects are left.
-///
-/// Comments, here-documents and line continuations become spaces. Other hidden bytes become `_`, to remain a word.
-fn mask(script: &[u8], is_visible: fn(ShellConstruct) -> bool) -> String {
-    let mut scanner = ShellScanner::new(script);
-    let mut text = String::with_capacity(script.len());
-    while scanner.offset < script.len() {
-        let construct = scanner.current_construct();
-        scanner.step(script.len());
-        let token = &script[text.len()..scanner.offset];
-        let ends_line = token == b"\n" && is_unquoted(scanner.current_construct());
-        let (visible_bytes, mut filler) = match token {
-            _ if ends_line || token == b"$(" => (token, ' '),
-            _ if token == b"\\\n" || scanner.current_construct() == ShellConstruct::Comment => (&[][..], ' '),
-            _ if token[0] == b'\\' || !token[0].is_ascii() || !is_visible(construct) => (&[][..], '_'),
-            [b'$', b'\'', ..] => (&token[..2], '_'),
-            _ => (token, '_'),
-        };
-        text.extend(visible_bytes.iter().copied().map(char::from));
-        if ends_line && let Some(start) = scanner.heredoc_delimiter_start.take() {
-            scanner.offset += heredoc_len(&script[start..], &script[scanner.offset..]);
-            filler = ' ';
-        }
-        text.extend(std::iter::repeat_n(filler, scanner.offset - text.len()));
-    }
-    text
-}
-
-/// Returns the length of the here-document at the start of `body`. `operand` is the text after its `<<`.
-fn heredoc_len(operand: &[u8], body: &[u8]) -> usize {
-    let word = operand.trim_ascii_start().iter().copied().take_while(|byte| !WORD_DELIMITERS.contains(byte));
-    let delimiter: Vec<u8> = word.filter(|byte| !b"'\"\\".contains(byte)).collect();
-    let mut length = 0;
-    for line in body.split_inclusive(|byte| *byte == b'\n') {
-        length += line.len();
-        if line.trim_ascii() == delimiter {
-            break;
-        }
-    }
-    length
 }
 
 #[cfg(test)]
 mod tests {
     use std::process::Command;
 
-    use proptest::prelude::*;
-
     use super::*;
 
     /// Scripts, each with the syntax to report.
-    const SCRIPTS: [(&str, Option<&str>); 26] = [
+    const SCRIPTS: [(&str, Option<&str>); 29] = [
+        ("v=a; echo \"$(echo ${v^^})\"", Some("${v^^}")),
+        ("v=ab; echo ${v:1} | cat", Some("${v:1}")),
+        ("v=a/b; echo ${v%/*} ${v:-1} ${v:+,} '${v/a/b}'", None),
         ("case b in [^a]) echo a;; esac", Some("[^")),
         ("echo a &> /dev/null; wait", Some("&>")),
         ("for n in {1..3}; do echo $n; done", Some("{1..3}")),
@@ -140,7 +138,7 @@ mod tests {
     fn syntax_is_reported_only_if_dash_silently_differs_from_bash() {
         let has_shells = titan_prerequisites::require_programs(&["dash", "bash"]);
         for (script, expected) in SCRIPTS {
-            assert_eq!(find_bash_syntax(script.as_bytes()).as_deref(), expected, "{script}");
+            assert_eq!(find_bash_syntax(script.as_bytes(), &|_| false).as_deref(), expected, "{script}");
             if has_shells {
                 let [dash, bash] =
                     ["dash", "bash"].map(|shell| Command::new(shell).args(["-c", script]).output().unwrap());
@@ -161,10 +159,27 @@ mod tests {
         }
     }
 
-    proptest! {
-        #[test]
-        fn mask_keeps_offsets_of_any_script(script in "[é$'\"`(){}<#\\\\ a\n]{0,30}") {
-            prop_assert_eq!(mask(script.as_bytes(), is_unquoted).len(), script.len());
+    #[test]
+    fn echo_escape_is_reported_only_if_dash_and_bash_print_different_text() {
+        let has_shells = titan_prerequisites::require_programs(&["dash", "bash"]);
+        for (script, expected) in [
+            (r#"echo "a\tb""#, Some(r"\t")),
+            (r"true; echo -n 'a\nb' | cat", Some(r"\n")),
+            (r"echo a\\nb", Some(r"\n")),
+            (r#"v=$(echo "a\\n"); printf %s "$v""#, Some(r"\n")),
+            (r"case a in a) echo 'a\0101';; esac", Some(r"\0")),
+            (r#"echo "\"a\" \$b" a\nb '\.'"#, None),
+            (r#"echo "$(printf 'a\tb')" $(printf "a\n") | tr '\n' ' '"#, None),
+            (r"echo a # \n", None),
+            (r"printf 'echo a\n'", None),
+        ] {
+            assert_eq!(find_echo_escape(script.as_bytes()).as_deref(), expected, "{script}");
+            if has_shells {
+                let [dash, bash] =
+                    ["dash", "bash"].map(|shell| Command::new(shell).args(["-c", script]).output().unwrap());
+                assert_eq!(dash.stdout != bash.stdout, expected.is_some(), "{script}");
+            }
         }
+        assert_eq!(find_echo_escape(br"echo -e 'a\n'; echo -ne 'a\n'; echo $'a\n'"), None);
     }
 }

@@ -40,7 +40,11 @@ pub fn quote_contexts(script: &[u8], placeholders: &[Range<usize>]) -> Result<Ve
     let mut contexts = Vec::new();
     for placeholder in placeholders {
         while scanner.offset < placeholder.start {
+            let ends_line = script[scanner.offset] == b'\n';
             scanner.step(placeholder.start);
+            if ends_line && let Some(operand_start) = scanner.heredoc_delimiter_start.take() {
+                scanner.skip_heredoc(operand_start, placeholder.start);
+            }
         }
         contexts.push(
             scanner.quote_context(placeholder).map_err(|reason| QuoteError { offset: placeholder.start, reason })?,
@@ -61,6 +65,8 @@ pub(super) struct ShellScanner<'a> {
     is_word_start: bool,
     /// Offset of a here-document's delimiter. The body of the here-document starts on the following line.
     pub(super) heredoc_delimiter_start: Option<usize>,
+    /// Whether a here-document has started inside another construct, or on the line of another here-document.
+    has_nested_heredoc: bool,
     /// Set once the scanner has passed ambiguous syntax. Holds the error message for any later placeholder.
     ambiguity_reason: Option<&'static str>,
 }
@@ -73,12 +79,18 @@ impl<'a> ShellScanner<'a> {
             open_constructs: Vec::new(),
             is_word_start: true,
             heredoc_delimiter_start: None,
+            has_nested_heredoc: false,
             ambiguity_reason: None,
         }
     }
 
     pub(super) fn current_construct(&self) -> ShellConstruct {
         self.open_constructs.last().copied().unwrap_or(ShellConstruct::TopLevel)
+    }
+
+    /// Returns the number of constructs around the current offset.
+    pub(super) fn depth(&self) -> usize {
+        self.open_constructs.len()
     }
 
     /// Returns the context of the placeholder at the current offset, or the reason why its value cannot be quoted.
@@ -164,7 +176,8 @@ impl<'a> ShellScanner<'a> {
             ShellConstruct::Backticks => self.step_backticks(byte),
             _ if rest.starts_with(b"\\\n") => self.step_line_continuation(),
             ShellConstruct::Arithmetic(depth) => self.step_arithmetic(depth, byte, rest),
-            _ if byte == b'\\' => {
+            // The second `$` of a process ID starts no expansion.
+            _ if byte == b'\\' || rest.starts_with(b"$$") => {
                 self.is_word_start = false;
                 2
             }
@@ -173,7 +186,16 @@ impl<'a> ShellScanner<'a> {
             ShellConstruct::TopLevel | ShellConstruct::CommandSubstitution(_) => self.step_unquoted(byte, rest),
         };
         self.offset = (self.offset + length).min(end);
-        if byte == b'\n' && self.heredoc_delimiter_start.is_some() {
+    }
+
+    /// Skips the here-document at the current offset, if all shells agree that it ends before `end`.
+    fn skip_heredoc(&mut self, operand_start: usize, end: usize) {
+        let heredoc = Heredoc::find(self.script, operand_start, self.offset);
+        let is_alone_at_top_level = self.depth() == 0 && !self.has_nested_heredoc;
+        let has_certain_end = heredoc.has_plain_delimiter && (!heredoc.is_expanded || is_self_contained(heredoc.text));
+        if is_alone_at_top_level && has_certain_end && self.offset + heredoc.text.len() <= end {
+            self.offset += heredoc.text.len();
+        } else {
             self.mark_ambiguous(
                 "the placeholder may be inside a here-document; set v={} before the here-document and use $v inside it",
             );
@@ -250,6 +272,7 @@ impl<'a> ShellScanner<'a> {
             b'<' if rest.starts_with(b"<<<") => return 3,
             b'<' if rest.starts_with(b"<<") => {
                 let length = if rest.starts_with(b"<<-") { 3 } else { 2 };
+                self.has_nested_heredoc |= self.depth() > 0 || self.heredoc_delimiter_start.is_some();
                 self.heredoc_delimiter_start = Some(self.offset + length);
                 return length;
             }
@@ -392,4 +415,52 @@ fn is_plain_arithmetic(text: &[u8]) -> bool {
     !expression.contains(['\'', '"', '`', '\\', '#', '(', ')'])
         && !expression.contains("<<")
         && count('{') == count('}')
+}
+
+/// Returns `true` if no expansion or line continuation in the `text` of a here-document can hide its last line.
+fn is_self_contained(text: &[u8]) -> bool {
+    let mut scanner = ShellScanner::new(text);
+    while scanner.offset < text.len() {
+        if scanner.depth() > 0 || b"$`\\".contains(&text[scanner.offset]) {
+            scanner.step(text.len());
+        } else {
+            scanner.offset += 1;
+        }
+    }
+    scanner.depth() == 0 && scanner.ambiguity_reason.is_none() && memchr::memmem::find(text, b"\\\n").is_none()
+}
+
+pub(super) struct Heredoc<'a> {
+    /// The body and the line with the delimiter, or else the rest of the script.
+    pub(super) text: &'a [u8],
+    pub(super) is_expanded: bool,
+    /// Whether the delimiter is a name, which may be quoted as a whole.
+    has_plain_delimiter: bool,
+}
+
+impl<'a> Heredoc<'a> {
+    /// `operand_start` is the offset after the `<<` or `<<-`.
+    pub(super) fn find(script: &'a [u8], operand_start: usize, body_start: usize) -> Self {
+        let operand = script[operand_start..].trim_ascii_start();
+        let word = operand.split(|byte| WORD_DELIMITERS.contains(byte)).next().unwrap_or_default();
+        let delimiter = match word {
+            [b'\'', name @ .., b'\''] | [b'"', name @ .., b'"'] | [b'\\', name @ ..] => name,
+            _ => word,
+        };
+        let strips_tabs = script[operand_start - 1] == b'-';
+        let mut end = body_start;
+        for line in script[body_start..].split_inclusive(|byte| *byte == b'\n') {
+            end += line.len();
+            let indentation = if strips_tabs { line.iter().take_while(|byte| **byte == b'\t').count() } else { 0 };
+            if line[indentation..].trim_suffix(b"\n") == delimiter {
+                break;
+            }
+        }
+        let is_name_byte = |byte: &u8| byte.is_ascii_alphanumeric() || *byte == b'_';
+        Self {
+            text: &script[body_start..end],
+            is_expanded: delimiter == word,
+            has_plain_delimiter: !delimiter.is_empty() && delimiter.iter().all(is_name_byte),
+        }
+    }
 }

@@ -66,6 +66,9 @@ fn detects_quote_context() {
         ("p casey; p \"$(echo casey)\" '{}'", SingleQuoted),
         ("IFS=$'\\t' read a; echo {}", Word),
         ("cat <<< {}", Word),
+        ("echo \"$$( {} )\"", DoubleQuoted),
+        ("cat <<EOF\nit's \"$(date)\nEOF\necho {}", Word),
+        ("cat <<-'A' # one\n\t$(\n\tA\ncat << \"B\"\nA\nB\necho \"{}\"", DoubleQuoted),
         ("cat <<EOF > {}.txt\nhello\nEOF", Unquoted),
         ("echo \\\\{}", Unquoted),
         ("echo a \\\n {}", Word),
@@ -84,6 +87,12 @@ fn rejects_unquotable_placeholders() {
         "echo # {}",
         "echo \\\n# {}",
         "cat <<EOF\n{}\nEOF",
+        "cat <<EOF\n EOF\n{}\nEOF",
+        "cat <<EOF\nEOF{}\nEOF",
+        "cat <<EOF\na \\\nEOF\n{}\nEOF",
+        "cat <<EOF\n$(\nEOF\n{})\nEOF",
+        "cat <<A <<B\nB\n{}\nA\nB",
+        "cat <<'A B'\nA\n{}\nA B",
         "cat <<{}\nx\nEOF",
         "cat <<E{}\nx\nEOF",
         "echo ${x:-{}}",
@@ -181,7 +190,7 @@ fn trim_trailing_newlines(value: &[u8]) -> &[u8] {
 }
 
 /// Scripts with tricky syntax. Most pass the value to the function `p`, which prints each argument between `<` and `>`.
-const SCRIPTS: [&str; 39] = [
+const SCRIPTS: [&str; 41] = [
     "((n += 1))#'\np {}",
     "p {}",
     "p \"{}\"",
@@ -207,6 +216,8 @@ const SCRIPTS: [&str; 39] = [
     "cat <<{}\nx\nEOF",
     "cat <<EOF {}\nx\nEOF",
     "p {} <<EOF\nx\nEOF",
+    "cat <<EOF\nit's \"$(echo a)\nEOF\np {}",
+    "cat <<-'EOF'\n\t$(\n\tEOF\np \"{}\"",
     "p $(echo a # it's )\necho b) {}",
     "p $(echo x)#'\n' {}",
     "p `echo '`'` {}",
@@ -248,9 +259,42 @@ fn values_cannot_inject_commands_in_any_shell() {
 }
 
 /// Fragments that could mislead the scanner. Random scripts are built from these and [`CASE_FRAGMENT`].
-const SCRIPT_FRAGMENTS: [&str; 33] = [
-    "{}", "{}", " {} ", "'", "'", "\"", "\"", "`", "$(", ")", "$((", "))", "${x:-", "}", "(", ")", ";; esac", "\\",
-    "\n", " ", "#", "<<EOF", "EOF", "$", "$'", "a", ";", "|", "<", "((", "[", "=", "echo ",
+const SCRIPT_FRAGMENTS: [&str; 35] = [
+    "cat <<EOF\n",
+    "\nEOF\n",
+    "{}",
+    "{}",
+    " {} ",
+    "'",
+    "'",
+    "\"",
+    "\"",
+    "`",
+    "$(",
+    ")",
+    "$((",
+    "))",
+    "${x:-",
+    "}",
+    "(",
+    ")",
+    ";; esac",
+    "\\",
+    "\n",
+    " ",
+    "#",
+    "<<EOF",
+    "EOF",
+    "$",
+    "$'",
+    "a",
+    ";",
+    "|",
+    "<",
+    "((",
+    "[",
+    "=",
+    "echo ",
 ];
 const CASE_FRAGMENT: &str = "case x in x) ";
 

@@ -34,7 +34,7 @@ pub fn named_paths(args: &[Vec<u8>]) -> BTreeSet<Vec<u8>> {
 }
 
 /// Returns `true` if `words` end like `bash -e -c`.
-pub(super) fn is_followed_by_script(words: &[Vec<u8>]) -> bool {
+pub fn is_followed_by_script(words: &[Vec<u8>]) -> bool {
     let [before @ .., option] = words else { return false };
     let is_shell = |word: &Vec<u8>| word.ends_with(b"sh") && !word.ends_with(b".sh");
     option.starts_with(b"-") && option.ends_with(b"c") && before.iter().rev().take(MAX_SHELL_OPTIONS + 1).any(is_shell)

@@ -12,7 +12,7 @@ use titan_project::files::TaskFiles;
 use titan_project::reuse::{RerunReason, Reuse, ReuseCache};
 use titan_project::staging::InputStager;
 use titan_proto::id::{JobId, TaskId};
-use titan_spec::batch::{Batch, Job};
+use titan_spec::batch::{Batch, Job, ReusePolicy};
 use titan_spec::paths::DeclaredOutput;
 
 use super::pending::{PendingTasks, find_partner, has_task_of};
@@ -248,6 +248,9 @@ impl Pass {
             let predecessor = partner_among(&self.pending.all, &no_jobs);
             predecessor.map_or_else(|| Prediction::WillFail(error.to_string()), Prediction::DependsOn)
         })?;
+        if self.job(task.job).reuse == ReusePolicy::Accepted {
+            return self.reuse.adopt_existing(task, &signature, &self.outputs_of(task)).map_err(Prediction::WillRun);
+        }
         let consumer = self.needed.consumer_of(task);
         let may_be_absent = planned.may_have_absent_outputs;
         let found = self.reuse.find(task, &signature, versions, &self.stager.hasher, may_be_absent);
@@ -306,10 +309,15 @@ impl Pass {
         Ok(())
     }
 
-    fn add_pending(&mut self, task: TaskId, prediction: &Prediction) {
+    fn outputs_of(&self, task: TaskId) -> Vec<DeclaredOutput> {
         let planned = &self.jobs[task.job.0 as usize];
         let TaskFiles { mut outputs, .. } = planned.tasks.declared_files(task.index).unwrap_or_default();
         outputs.extend(planned.kernel_outputs.get((task.index / planned.group_size) as usize).cloned().flatten());
+        outputs
+    }
+
+    fn add_pending(&mut self, task: TaskId, prediction: &Prediction) {
+        let outputs = self.outputs_of(task);
         self.pending.add(task, matches!(prediction, Prediction::WillRun(_)), &outputs);
         if self.job(task.job).service.is_none() {
             self.unsettled.insert(task);

@@ -1,6 +1,6 @@
 //! Finds the outputs of earlier runs that the user has edited, so that a new run does not destroy the edits.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
@@ -11,7 +11,7 @@ use titan_config::text::format_path_list;
 use titan_manager::journal::CommittedContent;
 use titan_proto::files::{BlobId, LocalPath};
 use titan_spec::batch::{Batch, EditedOutput, Job, ReusePolicy};
-use titan_spec::paths::path_from_bytes;
+use titan_spec::paths::{DeclaredOutput, path_from_bytes};
 
 use super::{Record, WrittenFile};
 use crate::files::contents::content_at;
@@ -21,17 +21,22 @@ use crate::files::listing::{FileStamp, mtime_ns};
 #[error("tasks would replace outputs that were edited after Titan wrote them: {}", format_path_list(paths))]
 pub struct EditedOutputsError {
     jobs: Vec<String>,
+    /// The tasks that would replace the files, as `--accept` names them. Other tasks of their jobs may be outdated.
+    tasks: Vec<String>,
     paths: Vec<Vec<u8>>,
 }
 
 impl Diagnostic for EditedOutputsError {
     fn hint(&self) -> Option<String> {
-        let options: Vec<String> =
-            self.jobs.iter().map(|job| format!("--force {}", quote_for_message(job.as_bytes()))).collect();
+        let options = |option: &str, names: &[String]| {
+            let options = names.iter().map(|name| format!("{option} {}", quote_for_message(name.as_bytes())));
+            options.collect::<Vec<_>>().join(" ")
+        };
         Some(format!(
-            "to replace them and keep a backup, add {}; or move them away; or use them as they are, and run \
-             the later jobs with --only",
-            options.join(" ")
+            "to replace them and keep a backup, add {}; to keep them as the results, first run the file with {}; or \
+             move them away",
+            options("--force", &self.jobs),
+            options("--accept", &self.tasks)
         ))
     }
 }
@@ -69,8 +74,8 @@ impl<'a> ProjectOutputs<'a> {
         created_files.filter_map(find_edit).collect()
     }
 
-    /// Fails if a job of `batch` declares one of the `edits` as an output, unless `--force` names the job or its
-    /// outputs are temporary.
+    /// Fails if a job of `batch` declares one of the `edits` as an output, unless `--force` or `--accept` names the
+    /// job, or its outputs are temporary.
     ///
     /// Whether a job replaces a file that it does not declare is unknown, so a backup has to do for those.
     pub fn check_edits(&self, batch: &Batch, edits: &[EditedOutput]) -> Result<(), EditedOutputsError> {
@@ -80,13 +85,16 @@ impl<'a> ProjectOutputs<'a> {
         if edited_paths.is_empty() {
             return Ok(());
         }
-        let mut error = EditedOutputsError { jobs: Vec::new(), paths: Vec::new() };
-        let may_replace_edits = |job: &Job| job.reuse == ReusePolicy::Forced || job.derived.temporary_for.is_some();
+        let mut error = EditedOutputsError { jobs: Vec::new(), tasks: Vec::new(), paths: Vec::new() };
+        let may_replace_edits = |job: &Job| {
+            matches!(job.reuse, ReusePolicy::Forced | ReusePolicy::Accepted) || job.derived.temporary_for.is_some()
+        };
         for job in batch.jobs.iter().filter(|job| !job.outputs.is_empty() && !may_replace_edits(job)) {
             let paths = replaced_paths(job, &edited_paths, &batch.root);
             if !paths.is_empty() {
                 error.jobs.push(job.name.clone());
-                error.paths.extend(paths);
+                error.tasks.extend(paths.values().map(|number| task_name(job, *number)).collect::<BTreeSet<_>>());
+                error.paths.extend(paths.into_keys().map(<[u8]>::to_vec));
             }
         }
         error.paths.sort_unstable();
@@ -125,32 +133,39 @@ fn changed_at_ms(metadata: &std::fs::Metadata) -> u64 {
     u64::try_from(FileStamp::from_metadata(metadata).ctime_ns / 1_000_000).unwrap_or(0)
 }
 
-/// Returns those of the `edited_paths` that a task of `job` would write without reading them first. Each of them has
-/// the name of the job that wrote it last.
-fn replaced_paths(job: &Job, edited_paths: &BTreeMap<&[u8], &str>, root: &Path) -> Vec<Vec<u8>> {
-    let mut paths: Vec<&[u8]> = Vec::new();
-    // The rows of a job that fans out are probably those of its last run.
-    if job.values.is_deferred() {
-        paths.extend(edited_paths.iter().filter(|(_, writer)| **writer == job.name).map(|(path, _)| *path));
+fn task_name(job: &Job, number: Option<u64>) -> String {
+    match number {
+        Some(number) => format!("{}:{number}", job.name),
+        None => format!("{}:N", job.name),
     }
-    for output in job.previewed_outputs() {
-        let pattern = output.local_pattern();
-        let prefix = pattern.literal_prefix();
-        let candidates = edited_paths
-            .range::<[u8], _>((Bound::Included(prefix), Bound::Unbounded))
-            .map(|(path, _)| *path)
-            .take_while(|path| path.starts_with(prefix));
-        paths.extend(candidates.filter(|path| pattern.covers_output(path)));
-    }
-    paths.sort_unstable();
-    paths.dedup();
-    if !paths.is_empty() {
-        for input in job.previewed_inputs() {
-            let input_path = LocalPath::in_project(root, path_from_bytes(input.pattern.text()));
-            if let Ok(index) = paths.binary_search(&&input_path[..]) {
-                paths.remove(index);
-            }
+}
+
+/// Returns those of the `edited_paths` that a task of `job` would write without reading them first, with the number of
+/// that task if it is known. Each of the `edited_paths` has the name of the job that wrote it last.
+fn replaced_paths<'p>(
+    job: &Job,
+    edited_paths: &BTreeMap<&'p [u8], &str>,
+    root: &Path,
+) -> BTreeMap<&'p [u8], Option<u64>> {
+    let mut paths = BTreeMap::new();
+    for (number, outputs) in job.previewed_outputs_by_task() {
+        for pattern in outputs.iter().map(DeclaredOutput::local_pattern) {
+            let prefix = pattern.literal_prefix();
+            let candidates = edited_paths
+                .range::<[u8], _>((Bound::Included(prefix), Bound::Unbounded))
+                .map(|(path, _)| *path)
+                .take_while(|path| path.starts_with(prefix));
+            paths.extend(candidates.filter(|path| pattern.covers_output(path)).map(|path| (path, Some(number))));
         }
     }
-    paths.into_iter().map(<[u8]>::to_vec).collect()
+    // The rows of a job that fans out are probably those of its last run.
+    if job.values.is_deferred() {
+        paths.extend(edited_paths.iter().filter(|(_, writer)| **writer == job.name).map(|(path, _)| (*path, None)));
+    }
+    if !paths.is_empty() {
+        for input in job.previewed_inputs() {
+            paths.remove(&LocalPath::in_project(root, path_from_bytes(input.pattern.text()))[..]);
+        }
+    }
+    paths
 }

@@ -27,7 +27,7 @@ use crate::snapshot::SharedInputs;
 const MAX_VERSIONS: usize = 64;
 
 /// A batch that is being added.
-pub(super) struct BatchResults<'a> {
+pub(in crate::reuse) struct BatchResults<'a> {
     key: BatchKey,
     history: &'a BatchHistory,
     /// The attempts that have left files on their hosts, sorted.
@@ -36,7 +36,7 @@ pub(super) struct BatchResults<'a> {
 }
 
 impl<'a> BatchResults<'a> {
-    pub(super) fn new(key: BatchKey, history: &'a BatchHistory, now_ms: u64) -> Self {
+    pub(in crate::reuse) fn new(key: BatchKey, history: &'a BatchHistory, now_ms: u64) -> Self {
         let mut attempts: Vec<AttemptId> = history.retained_files().iter().map(|(_, files)| files.attempt).collect();
         attempts.sort_unstable();
         Self { key, history, attempts_with_retained_files: attempts, now_ms }
@@ -84,9 +84,18 @@ impl<'a> BatchResults<'a> {
         })
     }
 
-    fn result(&self, task: &TaskView<'_>, group: &[TaskView<'_>]) -> Result<RecordedResult, NotReusable> {
+    pub(in crate::reuse) fn result(
+        &self,
+        task: &TaskView<'_>,
+        group: &[TaskView<'_>],
+    ) -> Result<RecordedResult, NotReusable> {
         let (mut files, mut caveats) = (Vec::new(), Vec::new());
         for member in group {
+            if member.state == TaskLifecycle::Failed
+                && member.committed_files().iter().any(|file| file.content.exists())
+            {
+                return Err(NotReusable::FailedWithOutputs);
+            }
             if member.state != TaskLifecycle::Completed {
                 return Err(NotReusable::Unsuccessful);
             }

@@ -1,20 +1,11 @@
 use titan_config::templates::ShellTemplate;
-use titan_config::templates::parser::TemplateParser;
+use titan_config::templates::value_scope::ValueScope;
 
 use super::*;
 use crate::batch::packing::PackMode;
 
 fn parse(text: &str) -> Template {
-    let parser = TemplateParser {
-        default_placeholder: b"{}",
-        column_names: &[],
-        value_count: None,
-        headers: &[],
-        custom_placeholders: &[],
-        allows_regex_counts: false,
-        plus: None,
-    };
-    parser.parse(text.as_bytes()).unwrap()
+    ValueScope::STANDARD.parse(text.as_bytes()).unwrap()
 }
 
 fn job(inputs: &str, run: RunSpec) -> Job {

@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use titan_config::templates::file_list::FileKind;
 use titan_config::templates::shell::words::named_paths;
 use titan_config::text::{pluralize, printable};
 use titan_manager::JobDependency;
@@ -14,7 +15,6 @@ use titan_proto::files::{BlobId, LocalPath, LocalPattern, PatternSet};
 use titan_proto::id::{JobId, TaskId};
 
 use super::{JobHistory, SelectError, find_job, with_dependencies};
-use crate::batch::job::expand_command;
 use crate::batch::{EarlierOutputs, Workdir};
 use crate::batch::{InputSpec, Job, JobValues, PathTemplate, Read, TaskArray};
 use crate::batch_file::last_run::{self, LastRun};
@@ -42,7 +42,7 @@ pub fn only<'a>(
     let mut whole_jobs = Vec::new();
     for selector in selectors {
         let (name, number) = selector.split_once(':').map_or((&selector[..], None), |(name, text)| (name, Some(text)));
-        let job = JobId(find_job(&file.entries, "--only", name)? as u32);
+        let job = JobId(find_job(&file.entries, name)? as u32);
         selected.entry(job).or_default().extend(number);
         whole_jobs.extend(number.is_none().then_some(job));
     }
@@ -56,6 +56,9 @@ impl Selector<'_> {
     fn select(mut self) -> Result<BatchFile, SelectError> {
         let jobs = Vec::from_iter(self.selected.keys().copied());
         let inputs: Vec<_> = jobs.iter().map(|job| self.inputs_as_paths(*job)).collect::<Result<_, _>>()?;
+        for &job in &jobs {
+            self.keep_listed_inputs(job);
+        }
         for (&job, inputs) in jobs.iter().zip(inputs) {
             self.select_tasks(job)?;
             self.file.entries[job.0 as usize].job.derived.earlier_outputs = self.earlier_outputs(job);
@@ -174,9 +177,8 @@ impl Selector<'_> {
             let outputs = entry.job.outputs.iter();
             outputs.flat_map(move |output| run.narrow(&entry.job, output, &values, task_number, base_dir))
         };
-        let tasks_of = |job: JobId| (0..self.entry(job).array().count() as u32).map(move |index| TaskId { job, index });
         let mut inputs: Vec<InputSpec> =
-            entire_jobs.iter().copied().flat_map(tasks_of).flat_map(outputs_of).map(InputSpec::Path).collect();
+            entire_jobs.iter().flat_map(|job| self.tasks_of(*job)).flat_map(outputs_of).map(InputSpec::Path).collect();
         // A copy of the project lacks the ignored files among the outputs that a predecessor has not declared.
         for upstream in entire_jobs.into_iter().filter(|upstream| self.entry(*upstream).job.has_undeclared_outputs()) {
             let mut files = self.current_outputs(upstream);
@@ -189,18 +191,66 @@ impl Selector<'_> {
             if self.is_intact(job, dependencies[dependency_index].job) {
                 continue;
             }
-            let mut paths: Vec<Vec<PathTemplate>> = Vec::new();
-            let mut known_keys = BTreeMap::new();
-            let mut keys = Vec::new();
-            for (key, partners) in tasks_of(job).map(|task| self.order.partners(task, dependency_index)) {
-                keys.push(*known_keys.entry(key).or_insert_with(|| {
-                    paths.push(self.order.list(&partners).flat_map(outputs_of).collect());
-                    paths.len() as u32 - 1
-                }));
-            }
+            let (keys, paths) = self.paths_by_key(job, dependency_index, &|task| outputs_of(task).collect());
             inputs.push(InputSpec::PathsByKey { keys, paths });
         }
         Ok(inputs)
+    }
+
+    /// If `job` uses `{inputs}`, replaces each input from a job without an intact dependency by the paths to list.
+    fn keep_listed_inputs(&mut self, id: JobId) {
+        let job = &self.entry(id).job;
+        if !job.lists(FileKind::Inputs) {
+            return;
+        }
+        let mut inputs = job.inputs.clone();
+        for input in &mut inputs {
+            let (upstream, dependency_index) = match *input {
+                InputSpec::JobOutputs(upstream) => (upstream, None),
+                InputSpec::PartnerOutputs { dependency_index } => {
+                    (job.dependencies[dependency_index].job, Some(dependency_index))
+                }
+                _ => continue,
+            };
+            if self.is_intact(id, upstream) {
+                continue;
+            }
+            let entry = self.entry(upstream);
+            let run = self.history.last_run(&entry.job).unwrap_or_default();
+            let paths_of = |task: TaskId| {
+                let (values, number) = entry.task_values_and_number(task.index);
+                run.listed_outputs(&entry.job, &values, number)
+            };
+            let (keys, paths) = match dependency_index {
+                Some(index) => self.paths_by_key(id, index, &paths_of),
+                None => (Vec::new(), vec![self.tasks_of(upstream).flat_map(paths_of).collect()]),
+            };
+            *input = InputSpec::Listed { keys, paths };
+        }
+        self.file.entries[id.0 as usize].job.inputs = inputs;
+    }
+
+    fn tasks_of(&self, job: JobId) -> impl Iterator<Item = TaskId> + use<> {
+        (0..self.entry(job).array().count() as u32).map(move |index| TaskId { job, index })
+    }
+
+    /// Returns the key of each row of `job` in one of its dependencies, and the paths of the partners for each key.
+    fn paths_by_key(
+        &self,
+        job: JobId,
+        dependency_index: usize,
+        paths_of: &dyn Fn(TaskId) -> Vec<PathTemplate>,
+    ) -> (Vec<u32>, Vec<Vec<PathTemplate>>) {
+        let mut paths: Vec<Vec<PathTemplate>> = Vec::new();
+        let mut known_keys = BTreeMap::new();
+        let mut keys = Vec::new();
+        for (key, partners) in self.tasks_of(job).map(|task| self.order.partners(task, dependency_index)) {
+            keys.push(*known_keys.entry(key).or_insert_with(|| {
+                paths.push(self.order.list(&partners).flat_map(paths_of).collect());
+                paths.len() as u32 - 1
+            }));
+        }
+        (keys, paths)
     }
 
     /// If a job's array is deferred, reads it from its producers' last outputs, or else from all existing files.
@@ -341,7 +391,7 @@ fn reads_any(entry: &JobEntry, paths: &BTreeSet<LocalPath>) -> bool {
         let (values, number) = entry.task_values_and_number(index);
         let mut reads = job.task_reads(&values, number, &[], /* runs_in_scratch */ true).unwrap_or_default();
         if !job.has_files() {
-            let mut args = expand_command(&job.run, job.interpreter.as_ref(), &values, number);
+            let mut args = job.expand_command(&values, number, None);
             if job.is_persistent {
                 args.extend(values.iter().map(|value| value[..].into()));
             }
