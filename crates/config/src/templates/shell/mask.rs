@@ -15,8 +15,12 @@ pub(super) enum MaskedText {
     Expanded,
 }
 
+/// Compiles a pattern with ASCII classes. Those of Unicode take milliseconds to compile, at every start of Titan.
 pub(super) fn compile(pattern: &str) -> Regex {
-    Regex::new(pattern).expect("the pattern is valid")
+    let ascii_classes = [(r"\w", "[[:word:]]"), (r"\d", "[0-9]"), (r"\s", "[[:space:]]"), (r"\b", r"(?-u:\b)")];
+    let pattern =
+        ascii_classes.iter().fold(pattern.to_owned(), |pattern, (class, ascii)| pattern.replace(class, ascii));
+    Regex::new(&pattern).expect("the pattern is valid")
 }
 
 fn is_unquoted(construct: ShellConstruct) -> bool {
