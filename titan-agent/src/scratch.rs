@@ -230,9 +230,9 @@ impl ScratchDirs {
         for entry in [primary_parent(), cache::preferred_dir()].iter().flat_map(fs::read_dir).flatten().flatten() {
             let name = entry.file_name();
             let Some(id) = name.to_str().and_then(|name| name.strip_prefix(SCRATCH_PREFIX)) else { continue };
-            // The ID starts with the watcher's PID.
-            let has_watcher_exited =
-                id.split('-').next().and_then(|pid| pid.parse().ok()).is_some_and(|pid| !machine::process_exists(pid));
+            // The ID starts with the watcher's PID. The first process of a container may reap orphans late, or never.
+            let has_exited = |pid| !machine::process_exists(pid) || titan_platform::tree::is_zombie(pid);
+            let has_watcher_exited = id.split('-').next().and_then(|pid| pid.parse().ok()).is_some_and(has_exited);
             let path = entry.path();
             // The PID check cannot see processes in other containers, so check the directory's lock too.
             let is_unlocked = || File::open(&path).is_ok_and(|dir| dir.try_lock().is_ok());
@@ -363,5 +363,19 @@ mod tests {
         ScratchDirs::remove_abandoned();
         assert!(!abandoned.primary_dir.exists() && in_use.primary_dir.exists());
         in_use.remove_all();
+    }
+
+    #[test]
+    #[cfg(target_os = "linux")]
+    fn directory_of_a_watcher_that_is_a_zombie_is_abandoned() {
+        use rustix::process::{Pid, WaitId, WaitIdOptions, waitid};
+
+        let mut watcher = std::process::Command::new("true").spawn().unwrap();
+        waitid(WaitId::Pid(Pid::from_child(&watcher)), WaitIdOptions::EXITED | WaitIdOptions::NOWAIT).unwrap();
+        let abandoned = ScratchDirs::new(&format!("{}-zombie", watcher.id()));
+        private_dir::ensure(&abandoned.primary_dir).unwrap();
+        ScratchDirs::remove_abandoned();
+        assert!(!abandoned.primary_dir.exists());
+        watcher.wait().unwrap();
     }
 }

@@ -208,6 +208,11 @@ fn read_name(pid: Pid) -> Option<String> {
     Some(fs::read_to_string(format!("/proc/{pid}/comm")).ok()?.trim_end().to_owned())
 }
 
+/// Returns true if a process has exited, and has not been reaped yet.
+pub fn is_zombie(pid: i32) -> bool {
+    Pid::from_raw(pid.max(0)).and_then(read_stat).is_some_and(|stat| stat.is_zombie)
+}
+
 /// Returns true if a process is a zombie or no longer exists.
 fn is_dead(pid: Pid) -> bool {
     read_stat(pid).is_none_or(|stat| stat.is_zombie)
