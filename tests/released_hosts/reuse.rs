@@ -32,8 +32,8 @@ fn results_are_reused_until_their_inputs_change() {
         env.write(path, text);
     }
     run_release(&env, "0.5.0", "batch b.toml");
-    // Only the last job runs in the project, and needs this key.
-    env.write("b.toml", format!("{BATCH_FILE}reuse = true\n"));
+    // Only the last job runs in the project, and needs `reuse`. The release ran scripts in `sh`.
+    env.write("b.toml", format!("{BATCH_FILE}reuse = true\n[defaults]\ninterpreter = 'sh'\n"));
     let rerun = || env.run_titan("batch --reuse b.toml").assert_exit_code(0).stdout_text();
     env.run_titan("clean --force").assert_exit_code(0);
     assert_eq!([rerun(), rerun()], ["", ""]);

@@ -40,7 +40,7 @@ fn record_reuses_tasks_whose_temporary_outputs_are_gone() {
     copy_dir(&fixture_dir.join("records"), &env.batches_dir().with_file_name("records"));
     // The results come from `sh`, which may have hidden a failure from them.
     let plan = env.run_titan("batch --dry-run --reuse b.toml").assert_exit_code(0).stdout_text();
-    assert!(plan.contains("# sum: will run"), "{plan}");
+    assert!(plan.contains("# part:1: will run: its result comes from sh"), "{plan}");
     env.write("b.toml", env.read_text("b.toml") + "\n[defaults]\ninterpreter = 'sh'\n");
     let output = env.run_titan("batch -v --reuse b.toml").assert_exit_code(0);
     output.assert_stderr_excludes(" started on ").assert_stderr_contains("3 reused");

@@ -74,7 +74,7 @@ fn send_env_variables_reach_tasks() {
             &format!("[ssh]\ncontrol = '{control_mode}'\n[[host]]\nssh = 'alpha'\n"),
         );
         let mut command = cluster.titan_command(["map", "-n0", "--cluster", cluster_path.to_str().unwrap()]);
-        command.args(["-s", "echo \"$PROJECT_NAME,$OTHER\"", ":::", "1"]);
+        command.args(["-s", "echo \"$PROJECT_NAME,${OTHER:-}\"", ":::", "1"]);
         let output = command.env("PROJECT_NAME", "it's here").env("OTHER", "x").output().unwrap();
         // Only `PROJECT_NAME` matches a `SendEnv` pattern, so `OTHER` is empty in the task.
         assert_eq!(ProcessOutput::from(output).assert_exit_code(0).stdout_text(), "it's here,\n");

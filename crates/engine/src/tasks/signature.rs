@@ -103,8 +103,14 @@ impl Signer {
         let (mut args, env) = (command.args(), tasks.env(&command, /* includes_static */ true));
         // `interpreter = "sh"` names the default of batch formats up to 6, so it keeps their results.
         let interpreter = job.interpreter.as_ref().filter(|shell| shell.program != "sh" || !shell.options.is_empty());
-        if interpreter.is_none() && job.interpreter.is_some() && matches!(job.run, RunSpec::Shell(_)) {
-            args[0] = Interpreter::system_sh().program.as_bytes().into();
+        // The default Bash is a part of its own, so that a rerun can name it as the cause.
+        let has_default_bash = job.runs_in_default_bash();
+        if interpreter.is_none()
+            && (job.interpreter.is_some() || has_default_bash)
+            && matches!(job.run, RunSpec::Shell(_))
+        {
+            let program = Interpreter::system_sh().program;
+            args.splice(..args.len() - 2, [program.as_bytes().into()]);
         }
         if let Some(line) = command.worker_line() {
             // No argument contains a NUL byte, so the line cannot be mistaken for one.
@@ -119,6 +125,9 @@ impl Signer {
         if let Some(interpreter) = interpreter {
             legacy = hash_identity(&(legacy, interpreter));
         }
+        if has_default_bash {
+            legacy = hash_identity(&(legacy, Interpreter::strict_bash()));
+        }
         for part in
             self.legacy_services_hash.into_iter().chain((!variables.is_empty()).then(|| hash_identity(&variables)))
         {
@@ -130,6 +139,9 @@ impl Signer {
         let written_workdir =
             if let Workdir::Path(dir) = &job.workdir { Some(dir.expand_text(&values, number)) } else { None };
         signature.add(SignaturePart::Command, hash_identity(&(args, written_workdir, stdin, &job.setup, interpreter)));
+        if has_default_bash {
+            signature.add(SignaturePart::DefaultBash, hash_identity(&()));
+        }
         signature.add(SignaturePart::Outputs, hash_identity(&outputs));
         for (name, value) in env {
             signature.add(SignaturePart::Variable(name), hash_identity(&value));

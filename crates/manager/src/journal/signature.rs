@@ -49,6 +49,8 @@ pub enum SignaturePart {
     CondaEnvironment,
     /// The paths that `{inputs}` stands for, in order. Since batch format 7.
     InputOrder,
+    /// Present if the script runs in the default Bash of batch files. Since batch format 7.
+    DefaultBash,
 }
 
 /// The kind of directory in which a task runs, and in which it leaves the files that it does not declare.

@@ -22,6 +22,7 @@ pub(crate) fn part_list(parts: impl Iterator<Item = (SignaturePart, u64)>) -> Pa
             SignaturePart::CondaEnvironment => (b'e', b""),
             SignaturePart::OldOutputs => (b'l', b""),
             SignaturePart::InputOrder => (b'i', b""),
+            SignaturePart::DefaultBash => (b'b', b""),
             SignaturePart::File(path) => (b'f', path),
         };
         for bytes in [&[tag][..], name, b"\0", &value.to_le_bytes()] {

@@ -113,6 +113,10 @@ fn describe_change(part: &SignaturePart, change: Change) -> String {
         SignaturePart::PythonEnvironment => format!("the Python environment {change}"),
         SignaturePart::CondaEnvironment => format!("the conda environment {change}"),
         SignaturePart::InputOrder => "the paths in {inputs} have changed".to_owned(),
+        SignaturePart::DefaultBash if change == Change::Added => {
+            "its result comes from sh, which may have hidden a failed command; to keep it, use --accept".to_owned()
+        }
+        SignaturePart::DefaultBash => "its interpreter has changed".to_owned(),
         SignaturePart::OldOutputs => "the old outputs in its copy of the project have changed".to_owned(),
         SignaturePart::File(path) => {
             let (path, change) = match (path.strip_prefix(REMOVAL_PREFIX), change) {

@@ -10,7 +10,6 @@ use titan_proto::command::CommandArg;
 use super::file_lists::InputLists;
 use super::input::StdinSpec;
 use super::job::{Job, RunSpec};
-use super::scripts::ScriptRules;
 
 /// Returns the command of a task, quoted for `sh`. A task of an embedded job has only its name, because nobody can run
 /// it by hand.
@@ -20,8 +19,7 @@ pub fn command_line(job: &Job, values: &[Vec<u8>], number: u64) -> Vec<u8> {
 
 /// Returns the command for a message. That is just the script if the user has not chosen its shell.
 pub fn command_summary(job: &Job, values: &[Vec<u8>], number: u64) -> Vec<u8> {
-    let has_default_bash = job.script_rules == ScriptRules::StrictBash && job.interpreter.is_none();
-    if has_default_bash && matches!(job.run, RunSpec::Shell(_)) {
+    if job.runs_in_default_bash() {
         let script = job.expand_command(values, number, None).pop().unwrap_or_default();
         return script.preview().trim_ascii().to_vec();
     }

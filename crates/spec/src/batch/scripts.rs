@@ -108,6 +108,13 @@ impl Job {
         }
     }
 
+    /// Returns `true` if the job has a script that runs in Bash, unless its `#!` line names another shell.
+    pub fn runs_in_default_bash(&self) -> bool {
+        self.script_rules == ScriptRules::StrictBash
+            && self.interpreter.is_none()
+            && matches!(self.run, RunSpec::Shell(_))
+    }
+
     /// Returns the shell that the job's interpreter or the script's `#!` line names.
     pub fn chosen_interpreter(&self, script: &[u8]) -> Option<Interpreter> {
         if self.interpreter.is_some() || self.script_rules == ScriptRules::Unchecked {
