@@ -14,7 +14,7 @@ wildcard_constraints:
 
 rule report:
     input:
-        sorted({f"merged/{sample}.txt" for sample, _ in READS}),
+        list(dict.fromkeys(f"merged/{sample}.txt" for sample, _ in READS)),
     output:
         "report.csv",
     shell:
