@@ -160,6 +160,17 @@ fn task_fails_if_its_host_lacks_an_exported_variable() {
         assert_ne!(output.exit_code, 0, "{args}");
         assert_eq!(output.assert_stderr_contains("--env RATE").stdout_text(), "", "{args}");
     }
+    env.write("empty.sh", "");
+    env.write("rate.sh", "export RATE=7");
+    for shell in ["sh", "bash"] {
+        let run = |args: &str| map(&format!("--interpreter {shell} --base empty.sh --base rate.sh {args} ::: a"));
+        for scripts in ["-s '. ./FILE; echo {%} {} $RATE'", "--setup '. ./FILE; export X=$RATE' -s 'echo {%} {} $X'"] {
+            let output = run(&scripts.replace("FILE", "empty.sh"));
+            assert_ne!(output.assert_stderr_contains("--env RATE").exit_code, 0, "{scripts}");
+            assert_eq!(run(&scripts.replace("FILE", "rate.sh")).assert_exit_code(0).stdout_text(), "1 a 7\n");
+        }
+        run("-s '. ./rate.sh; : {}; exit $RATE'").assert_stderr_contains("exit 7");
+    }
     for (args, expected) in [
         ("--env RATE -s 'echo {} $RATE'", "a 5\n"),
         ("--setup 'export RATE=6' -s 'echo {} $RATE'", "a 6\n"),

@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use titan_config::cluster::Cluster;
 use titan_engine::run::EngineOptions;
 use titan_lifecycle::batch_file::{self, BatchFileRequest, Selection};
-use titan_spec::batch::job::EnvArgument;
+use titan_spec::batch::env_vars::EnvArgument;
 use titan_spec::batch_file::BatchFileContext;
 
 use super::runner::{BatchRunner, empty_batch};

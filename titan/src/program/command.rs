@@ -11,7 +11,7 @@ use titan_config::templates::shell::Interpreter;
 use titan_config::templates::value_scope::ValueScope;
 use titan_config::templates::{ShellTemplate, Template};
 use titan_engine::run::EngineOptions;
-use titan_spec::batch::job::EnvVar;
+use titan_spec::batch::env_vars::EnvVar;
 use titan_spec::batch::{
     Batch as BatchDefinition, GpuAmount, InputSpec, Job, JobBuilder, JobValues, RunSpec, ScriptRules, VenvSource,
 };

@@ -22,6 +22,7 @@ mod fuzz;
 pub mod number_format;
 pub mod packing;
 pub mod parser;
+mod path_parts;
 pub mod pieces;
 mod script;
 pub mod shell;
@@ -35,6 +36,7 @@ use crate::as_text;
 use edit::ValueEdit;
 use file_list::FileList;
 use number_format::{NotANumber, parse_number, zero_pad};
+use path_parts::path_part;
 pub use script::{ShellTemplate, UnquotablePlaceholder};
 
 /// The part of a path that a placeholder expands to.
@@ -472,37 +474,4 @@ impl ValueSelector {
         };
         selected.unwrap_or_default()
     }
-}
-
-/// Extracts a part of a path, following the rules of GNU parallel.
-fn path_part(value: &[u8], part: PathPart) -> Vec<u8> {
-    let last_slash = value.iter().rposition(|byte| *byte == b'/');
-    let base_name = last_slash.map_or(value, |index| &value[index + 1..]);
-    match part {
-        PathPart::Full => value.to_vec(),
-        PathPart::BaseName => base_name.to_vec(),
-        PathPart::Directory => dirname(value),
-        PathPart::WithoutExtension => value[..value.len() - extension_len(base_name)].to_vec(),
-        PathPart::BaseNameWithoutExtension => base_name[..base_name.len() - extension_len(base_name)].to_vec(),
-    }
-}
-
-/// Returns the parent directory of a path, like `dirname(1)`.
-fn dirname(value: &[u8]) -> Vec<u8> {
-    let len_without_trailing_slashes =
-        |path: &[u8]| path.iter().rposition(|byte| *byte != b'/').map_or(0, |last| last + 1);
-    let trimmed = &value[..len_without_trailing_slashes(value)];
-    match trimmed.iter().rposition(|byte| *byte == b'/') {
-        None if value.first() == Some(&b'/') && trimmed.is_empty() => b"/".to_vec(),
-        None => b".".to_vec(),
-        Some(index) => match len_without_trailing_slashes(&trimmed[..index]) {
-            0 => b"/".to_vec(),
-            end => trimmed[..end].to_vec(),
-        },
-    }
-}
-
-/// Returns the length of the last extension, including its dot, or 0 if there is no extension.
-fn extension_len(base_name: &[u8]) -> usize {
-    base_name.iter().rposition(|byte| *byte == b'.').map_or(0, |index| base_name.len() - index)
 }

@@ -131,7 +131,7 @@ impl CommandTasks {
         // Variables without placeholders are sent once, with the job, but a task may translate their paths.
         task.env = self.env(command, command.has_translated_paths());
         if self.has_remote_hosts {
-            task.required_variables = self.job.variables_required_by_command(&task.args);
+            task.required_variables = Vec::from_iter(self.job.require_variables(&mut task.args));
         }
         if let RunSpec::Shell(_) = self.job.run {
             split_long_script(&mut task.args);

@@ -240,16 +240,13 @@ fn setup_script(job: &Job) -> Option<Vec<u8>> {
         return None;
     }
     let script = TaskCommand::setup_script(job).unwrap_or_default();
-    for name in job.variables_required_by(&script) {
-        prefix += &format!(": \"${{{name}?is set on your machine, but not on this host; add --env {name}}}\"; ");
-    }
     // The options of a `#!` line, unlike those of the job's interpreter, are meant for this script.
     if job.interpreter.is_none()
         && let Some(command) = job.chosen_interpreter(&script).and_then(|shell| shell.set_command())
     {
         prefix += &format!("{command}; ");
     }
-    Some([prefix.as_bytes(), &script].concat())
+    Some([prefix.as_bytes(), &job.guard_setup_script(&script)].concat())
 }
 
 /// Returns true if the setup script runs in a copy of the shared inputs, which is the case if the job uses `--sync` or

@@ -10,6 +10,7 @@
 //! - [`path_template`]: the path of an input or an output. [`row_paths`]: confines those that other jobs provide.
 //! - [`translate`]: makes a command name the task's copies of files with absolute paths.
 //! - [`file_lists`]: the paths for `{inputs}` and `{outputs}`. [`scripts`]: the shell of each script, and its checks.
+//! - [`env_vars`]: the variables that a job sets. `script_variables`: those that its scripts need from the host.
 //! - [`builder`]: job defaults and validation.
 //! - [`limits`], `environment` and `rerun`: a job's resources, its packages, and whether its attempts may overlap.
 //! - [`service`]: settings of long-running services.
@@ -31,6 +32,7 @@ mod declared_files;
 pub mod deferred;
 mod earlier_outputs;
 mod embedded;
+pub mod env_vars;
 mod environment;
 pub mod file_lists;
 pub mod file_query;
@@ -48,6 +50,7 @@ pub mod persistent;
 pub mod reads;
 mod rerun;
 pub mod row_paths;
+mod script_variables;
 pub mod scripts;
 pub mod service;
 pub mod translate;

@@ -1,12 +1,7 @@
 //! Decides which shell runs each script of a job, and rejects the scripts that it would misread.
 
-use std::collections::BTreeSet;
-use std::os::unix::ffi::OsStringExt;
-
 use serde::{Deserialize, Serialize};
 use titan_config::Diagnostic;
-use titan_config::templates::shell::variables::required_variables;
-use titan_config::templates::shell::words::is_followed_by_script;
 use titan_config::templates::shell::{Interpreter, lint, operators, quote_for_message};
 use titan_config::text::{printable, shorten};
 use titan_config::toml_file::toml_quote;
@@ -140,48 +135,6 @@ impl Job {
         args.map(|arg| CommandArg::from(arg.as_bytes())).chain([script]).collect()
     }
 
-    /// Notes which of the variables that the scripts use are exported in this process.
-    pub(super) fn find_exported_variables(&mut self) {
-        if self.script_rules == ScriptRules::Unchecked {
-            return;
-        }
-        if self.runs_values() {
-            let variables = std::env::vars_os().filter(|(_, value)| !value.is_empty());
-            self.derived.exported_variables = variables.filter_map(|(name, _)| name.into_string().ok()).collect();
-            return;
-        }
-        let args: Vec<CommandArg> = self.run.templates().iter().map(with_sample_words).collect();
-        let mut scripts = inline_scripts(&args);
-        let (own_script, functions) = (self.script_text(), self.function_definitions());
-        scripts.extend(own_script.as_deref().into_iter().chain(self.setup.as_deref()).chain([&functions[..]]));
-        let names = scripts
-            .into_iter()
-            .flat_map(|script| required_variables(script).into_iter().chain(function_variables(script)));
-        let is_exported = |name: &String| std::env::var_os(name).is_some_and(|value| !value.into_vec().is_empty());
-        self.derived.exported_variables = names.filter(is_exported).collect();
-    }
-
-    /// Returns the variables that the scripts among `args` need, and that they would have on the user's machine.
-    pub fn variables_required_by_command(&self, args: &[CommandArg]) -> Vec<String> {
-        if self.derived.exported_variables.is_empty() {
-            return Vec::new();
-        }
-        let (scripts, functions) = (inline_scripts(args), self.function_definitions());
-        let in_scripts = scripts.iter().flat_map(|script| self.variables_required_by(script));
-        let in_functions = self.variables_required_by(&[functions, scripts.join(&b'\n')].concat());
-        in_scripts.chain(in_functions).collect::<BTreeSet<_>>().into_iter().collect()
-    }
-
-    /// Returns a script that defines the Bash functions that the job sends to its hosts.
-    fn function_definitions(&self) -> Vec<u8> {
-        let functions = self.env.iter().filter(|variable| variable.name.starts_with(b"BASH_FUNC_"));
-        functions.flat_map(|function| [b"f", &function.value.expand_text(&[], 1)[..], b"\n"].concat()).collect()
-    }
-
-    pub fn variables_required_by(&self, script: &[u8]) -> BTreeSet<String> {
-        &required_variables(script) & &self.derived.exported_variables
-    }
-
     /// Returns the mistakes in the job's command and scripts, each with the option that has it.
     pub(super) fn check_scripts(&self) -> Vec<(JobOption, ScriptError)> {
         let mut errors = Vec::new();
@@ -275,17 +228,11 @@ fn script_text(run: &RunSpec) -> Option<Vec<u8>> {
     if let RunSpec::Shell(script) = run { Some(with_sample_words(script.template()).text) } else { None }
 }
 
-fn with_sample_words(template: &titan_config::templates::Template) -> CommandArg {
+pub(super) fn with_sample_words(template: &titan_config::templates::Template) -> CommandArg {
     template.expand_with(&[], 1, |_, _| "…".into())
 }
 
-/// Returns the arguments that follow a shell's `-c`.
-fn inline_scripts(args: &[CommandArg]) -> Vec<&[u8]> {
-    let words: Vec<Vec<u8>> = args.iter().map(|arg| arg.text.clone()).collect();
-    (0..args.len()).filter(|index| is_followed_by_script(&words[..*index])).map(|index| &args[index].text[..]).collect()
-}
-
 /// Returns, for each command of a script, the variable in which Bash would export a function of that name.
-fn function_variables(script: &[u8]) -> impl Iterator<Item = String> {
+pub(super) fn function_variables(script: &[u8]) -> impl Iterator<Item = String> {
     lint::command_names(script).into_iter().map(|name| format!("BASH_FUNC_{name}%%"))
 }

@@ -11,7 +11,7 @@ use toml::Spanned;
 use toml::de::DeValue;
 
 use super::job::JobReader;
-use crate::batch::job::EnvVar;
+use crate::batch::env_vars::EnvVar;
 use crate::batch::{InputSpec, PathTemplate, RunSpec};
 
 const INPUT_SCHEMA: SectionSchema = SectionSchema {

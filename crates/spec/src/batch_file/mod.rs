@@ -63,7 +63,7 @@ use titan_proto::files::{BlobId, LocalPath};
 use toml::Spanned;
 use toml::de::DeValue;
 
-use crate::batch::job::EnvArgument;
+use crate::batch::env_vars::EnvArgument;
 use crate::batch::{BatchFileInfo, Job, JobValues, TaskArray};
 use crate::hosts::StaticHostInfo;
 use crate::project_dir::ProjectDir;

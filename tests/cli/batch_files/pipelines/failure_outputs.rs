@@ -84,7 +84,9 @@ fn log_reaches_the_report_after_the_manager_has_changed() {
         wait_until(WAIT_TIMEOUT, "the job 'hold' runs", || env.home().join("held").exists());
         match change {
             "resume" => process.send_signal(Signal::KILL),
-            "handover" => drop(env.run_titan("detach").assert_exit_code(0)),
+            "handover" => {
+                env.run_titan("detach").assert_exit_code(0);
+            }
             _ => kill_leader(&env),
         }
         process.wait();

@@ -9,7 +9,7 @@ use titan_config::text::printable;
 use titan_lifecycle::logs::results;
 use titan_platform::programs::program_exists;
 use titan_spec::batch::Batch;
-use titan_spec::batch::job::{EnvArgument, EnvVar};
+use titan_spec::batch::env_vars::{EnvArgument, EnvVar};
 
 use super::args::MapArgs;
 use super::gnu;

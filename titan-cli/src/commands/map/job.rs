@@ -14,7 +14,7 @@ use titan_config::text::printable;
 use titan_config::{Diagnostic, Error};
 use titan_manager::ResourceRequest;
 use titan_spec::batch::builder::{JobError, JobErrorKind, JobOption};
-use titan_spec::batch::job::{EnvArgument, EnvVar};
+use titan_spec::batch::env_vars::{EnvArgument, EnvVar};
 use titan_spec::batch::persistent::PersistentError;
 use titan_spec::batch::{Batch, InputSpec, Job, JobBuilder, LimitTemplates, PathTemplate, RunSpec, StdinSpec, Workdir};
 use titan_spec::batch::{JobOrigin, Limits, PackageEnvironment, ScriptRules, VenvSource};

@@ -11,6 +11,9 @@ use super::mask::{COMMAND_START, MaskedText, compile, mask};
 const SHELL_VARIABLES: [&str; 11] =
     ["_", "EUID", "HOSTNAME", "HOSTTYPE", "IFS", "MACHTYPE", "OLDPWD", "OSTYPE", "PWD", "SHLVL", "UID"];
 
+/// The offset of a read that may happen after the whole script has been read.
+const DELAYED: usize = usize::MAX;
+
 /// Matches each way in which a script mentions a variable.
 static MENTION: LazyLock<Regex> = LazyLock::new(|| {
     compile(&format!(
@@ -29,26 +32,53 @@ static DELAYED_CODE: LazyLock<Regex> = LazyLock::new(|| {
     compile(r"\w\s*\(\)|\bfunction\s|\b(?:trap|(?:ba|da)?sh(?:\s+-\w+)*\s+-\w*c)\s+'(?<script>[^']*)'")
 });
 
+/// Matches the commands that may replace the shell or its `EXIT` trap.
+static EXEC_OR_TRAP: LazyLock<Regex> =
+    LazyLock::new(|| compile(&format!(r"{COMMAND_START}(?:exec|trap)\s+[^\s<>0-9]")));
+
+#[derive(Debug, Default)]
+pub struct RequiredVariables {
+    pub at_start: BTreeSet<String>,
+    /// Those that a command such as `source` may set before they are read.
+    pub at_exit: BTreeSet<String>,
+}
+
+impl RequiredVariables {
+    pub fn all(self) -> impl Iterator<Item = String> {
+        self.at_start.into_iter().chain(self.at_exit)
+    }
+}
+
 /// Returns the variables that `script` reads without a default, before it can have set them.
 ///
 /// A search path that the script extends, as in `PATHS=src:$PATHS`, may be unset.
-pub fn required_variables(script: &[u8]) -> BTreeSet<String> {
+pub fn required_variables(script: &[u8]) -> RequiredVariables {
     if !script.contains(&b'$') {
-        return BTreeSet::new();
+        return RequiredVariables::default();
     }
-    let VariableUses { mut early_reads, assigned, has_unknown_effects } = VariableUses::find(script);
+    let VariableUses { early_reads, assigned, first_unknown_effect } = VariableUses::find(script);
     let mut first_function = usize::MAX;
-    let mut delayed_reads = Vec::new();
+    let mut inner_reads = Vec::new();
     for captures in DELAYED_CODE.captures_iter(&String::from_utf8_lossy(script)) {
         match captures.name("script") {
-            Some(inner) => delayed_reads.extend(required_variables(inner.as_str().as_bytes())),
+            Some(inner) => inner_reads.extend(required_variables(inner.as_str().as_bytes()).all()),
             None => first_function = first_function.min(captures.get_match().start()),
         }
     }
     // Delayed code may run after any other part of the script.
-    delayed_reads.extend(early_reads.extract_if(.., |_, offset| *offset > first_function).map(|(name, _)| name));
-    delayed_reads.retain(|name| !has_unknown_effects && !assigned.contains(name));
-    early_reads.into_keys().chain(delayed_reads).collect()
+    let to_read = |(name, offset)| (name, if offset > first_function { DELAYED } else { offset });
+    let reads = early_reads.into_iter().map(to_read).chain(inner_reads.into_iter().map(|name| (name, DELAYED)));
+    let skips_exit_check = EXEC_OR_TRAP.is_match(&mask(script, MaskedText::Unquoted));
+    let mut required = RequiredVariables::default();
+    for (name, offset) in reads {
+        if offset == DELAYED && assigned.contains(&name) {
+            continue;
+        }
+        let may_be_set = first_unknown_effect.is_some_and(|start| offset > start);
+        let names = if may_be_set && !skips_exit_check { &mut required.at_exit } else { &mut required.at_start };
+        names.insert(name);
+    }
+    required
 }
 
 #[derive(Default)]
@@ -57,8 +87,8 @@ struct VariableUses {
     early_reads: BTreeMap<String, usize>,
     /// The variables that are set or tested anywhere, if only for one command.
     assigned: BTreeSet<String>,
-    /// Whether a command may set any variable. The rest of the script is then ignored.
-    has_unknown_effects: bool,
+    /// The offset of the first command that may set any variable.
+    first_unknown_effect: Option<usize>,
 }
 
 impl VariableUses {
@@ -72,10 +102,9 @@ impl VariableUses {
             let group = |name| captures.name(name).map(|group| group.as_str());
             let is_unquoted = unquoted_text[range.clone()] == text[range.clone()];
             if group("unknown_effect").is_some() && is_unquoted {
-                uses.has_unknown_effects = true;
-                break;
+                uses.first_unknown_effect.get_or_insert(range.start);
             }
-            if let Some(name) = group("assigned").filter(|_| is_unquoted) {
+            if is_unquoted && let Some(name) = group("assigned") {
                 uses.assigned.insert(name.to_owned());
                 if let Some(delay) = find_assignment_delay(&text[range.end..], &unquoted_text[range.end..]) {
                     handled_from.entry(name).or_insert(range.end + delay);
@@ -123,6 +152,12 @@ mod tests {
     use super::*;
 
     #[test]
+    fn variables_that_a_sourced_file_may_set_are_required_at_exit() {
+        let required = required_variables(b"echo $A; f() { echo $B; }; module load x; C=1; f $C $D ${E:-}");
+        assert_eq!([required.at_start, required.at_exit].map(|names| Vec::from_iter(names).join(" ")), ["A", "B D"]);
+    }
+
+    #[test]
     fn variables_are_required_unless_they_have_a_default_or_are_set_first() {
         for (script, expected) in [
             (r#"echo $A "${B}" ${C%.gz} ${#D} $((E * 2)); printf "$F\n" $1 $PWD"#, "A B C D E F"),
@@ -136,10 +171,12 @@ mod tests {
             ("A=1 true; B=$(which b) C=2; export D=1 E=2; echo $A $B $C $D $E ${F:?}", "A F"),
             ("echo $A; f() { echo $A $B $C; }; A=1; B=2; f", "A C"),
             ("trap 'echo $A' EXIT; xargs sh -ec 'echo $B ${C:-}'; D=1 bash -c 'echo $D'; awk '$E'", "A B"),
+            (". ./env.sh; exec run $A", "A"),
+            (". ./env.sh; exec 2> log; run $A", ""),
             ("echo $A; . ./env.sh; echo $B", "A"),
             ("echo \"read A; source B\" $A", "A"),
         ] {
-            assert_eq!(Vec::from_iter(required_variables(script.as_bytes())).join(" "), expected, "{script}");
+            assert_eq!(Vec::from_iter(required_variables(script.as_bytes()).at_start).join(" "), expected, "{script}");
         }
     }
 }
