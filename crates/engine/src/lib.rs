@@ -49,7 +49,7 @@
 //! - A chunk is a byte range of the input, and the journal stores only its offsets. Splitting seeks directly to each
 //!   boundary, unless it must count records or parse CSV rows.
 //! - `--pipe` saves its stream to one sparse file, which is then split as for `--pipepart`. The ranges of completed
-//!   tasks are freed by punching holes. A limit on the number of queued chunks applies backpressure to the producer.
+//!   tasks are freed by punching holes. Limits on the chunks that wait for a worker or for being freed block the producer.
 //! - A chunk is sent to a remote agent as an input file. A local agent reads the range directly.
 //! - A job in a batch file has a fixed number of chunks, so it is an ordinary task array even if its input file does
 //!   not exist yet.

@@ -20,7 +20,7 @@
 //! - [`traffic`]: bytes exchanged with each host; [`host_status`]: the states of a host.
 //! - [`transfer_progress`]: the bytes, rate and remaining time of a transfer.
 //! - [`json`]: the JSON Lines form in which commands print all of these.
-//! - [`incremental_sync`]: files with incremental writeback.
+//! - [`incremental_sync`]: files with incremental writeback; [`disk_share`]: limits that depend on the free space.
 //! - [`saved_pipe`]: piped input, saved to disk; [`values`]: reads a job's values from its sources.
 //! - [`task_count`]: the number of tasks, before all values are read; [`job_durations`]: how long they took.
 //! - [`versions`]: earlier versions of project files that tasks may still need; [`hash`]: content hashes.
@@ -68,6 +68,7 @@ pub mod checkpoints;
 pub mod cursors;
 pub mod detached;
 pub mod dir;
+pub mod disk_share;
 pub mod end_marker;
 pub mod failures;
 #[cfg(test)]

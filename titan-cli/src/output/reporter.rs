@@ -20,6 +20,7 @@ use titan_proto::capture::CaptureChannel;
 use titan_spec::batch::output::TaskOutputMode;
 use titan_spec::batch::{Batch, BatchKind};
 use titan_store::dir::BatchDir;
+use titan_store::disk_share::DiskShare;
 use titan_store::spool::Spool;
 
 use super::kernel_stream::KernelStream;
@@ -33,8 +34,6 @@ const MAX_READY_BYTES: u64 = 32 << 20;
 /// Maximum size of the output that is held back until an earlier task has been printed. The limit is high, because
 /// reaching it keeps later tasks from starting, which leaves slots idle.
 const MAX_HELD_BYTES: u64 = 1 << 30;
-/// Each of the two limits is also capped at the free disk space divided by this number.
-const FREE_SPACE_DIVISOR: u64 = 16;
 
 /// The [`ResultReporter`] that prints task results on the command line.
 pub(crate) struct TaskReporter {
@@ -77,10 +76,8 @@ impl TaskReporter {
 }
 
 fn backlog_limits(batch_path: &Path) -> BacklogLimits {
-    let free_bytes =
-        rustix::fs::statvfs(batch_path).map_or(u64::MAX, |stat| stat.f_bavail.saturating_mul(stat.f_frsize));
-    let max_bytes = free_bytes / FREE_SPACE_DIVISOR;
-    BacklogLimits { max_ready_bytes: MAX_READY_BYTES.min(max_bytes), max_held_bytes: MAX_HELD_BYTES.min(max_bytes) }
+    let share = DiskShare::measure(batch_path);
+    BacklogLimits { max_ready_bytes: share.cap(MAX_READY_BYTES), max_held_bytes: share.cap(MAX_HELD_BYTES) }
 }
 
 impl ResultReporter for TaskReporter {

@@ -64,6 +64,7 @@ impl BatchDriver<'_> {
                 // Unlike the delivery, this record precedes the start of the task's successors.
                 if let ManagerEffect::Record(ManagerRecord::TaskFinished { outcome, .. }) = &effect {
                     self.record_output_locations(outcome);
+                    self.job_tasks[outcome.task.job.0 as usize].on_finished(outcome.task.index);
                 }
                 if let ManagerEffect::Deliver(TaskOutcome {
                     task,

@@ -245,12 +245,16 @@ impl JobTasks for CommandTasks {
         self.substitution_values(index).map(|values| command_summary(&self.job, &values, self.number(index)))
     }
 
+    fn on_finished(&self, index: u32) {
+        self.table().inspect(|table| table.mark_finished(index));
+    }
+
     fn finish_chunk(&self, index: u32) -> Option<InputChunk> {
         if !self.job.stdin.is_chunk() {
             return None;
         }
         let chunk = self.substitution_values(index).and_then(|values| InputChunk::from_values(&values));
-        self.table().inspect(|table| table.mark_dispatched(index));
+        self.table().inspect(|table| table.mark_freed(index));
         chunk
     }
 

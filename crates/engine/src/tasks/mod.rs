@@ -157,7 +157,10 @@ pub trait JobTasks: Send + Sync {
     /// Adds one task for each row of values, after the existing tasks.
     fn append(&self, _rows: &[Vec<Vec<u8>>]) {}
 
-    /// Records that a task has finished. Returns its chunk, if the task processes a chunk of split input.
+    /// Records that a task has finished. [`JobTasks::finish_chunk`] follows once the outcome is committed.
+    fn on_finished(&self, _index: u32) {}
+
+    /// Records that a task's outcome has reached the sink. Returns its chunk, if the task processes a chunk of split input.
     fn finish_chunk(&self, _index: u32) -> Option<InputChunk> {
         None
     }

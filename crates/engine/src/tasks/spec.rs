@@ -22,12 +22,13 @@ use titan_spec::batch::service::fixed_port_resources;
 use titan_spec::batch::translate::TaskCommand;
 use titan_spec::batch::{Batch, Job, JobValues, RunSpec, StdinSpec, ValueLists, Workdir};
 use titan_spec::paths::DeclaredInput;
+use titan_store::disk_share::DiskShare;
 
 use super::command::{CommandTasks, TaskValues};
 use super::kernel_array::{KernelArray, find_kernel, invalid_options_error};
 use super::parts::SubmittedParts;
 use super::signature::Signer;
-use super::table::ValueTable;
+use super::table::{ChunkLimits, ValueTable};
 use super::{IndexOnlyTasks, JobTasks, hash_identity, limits, rerun};
 
 /// Default number of retries for a kernel's task.
@@ -42,6 +43,9 @@ const MAX_OPEN_TASKS_IN_ORDER: usize = 100_000;
 const MAX_WAITING_CHUNKS: usize = 32;
 /// Approximate limit on the total size of those waiting chunks.
 const MAX_WAITING_CHUNK_BYTES: u64 = 32 << 20;
+/// Approximate limit on the total size of the chunks whose tasks have finished, but which are not freed yet. It covers
+/// the time of a journal sync at the speed of a pipe.
+const MAX_FINISHED_CHUNK_BYTES: u64 = 128 << 20;
 
 /// A job that is ready to run.
 pub struct PreparedJob {
@@ -141,8 +145,9 @@ fn prepare_command_job(batch: &Batch, job: &Job, scheduler: &Scheduler, batch_di
         JobValues::OnHost(host) => (TaskValues::OnHost(host.clone()), Some(1)),
         JobValues::Lists(_) | JobValues::Dynamic => {
             let max_open = if batch.output.mode.keeps_order() { MAX_OPEN_TASKS_IN_ORDER } else { MAX_OPEN_TASKS };
-            let max_waiting = (job.stdin == StdinSpec::PipeChunk).then(|| max_waiting_chunks(&job.values));
-            (TaskValues::Table(ValueTable::new(max_open).with_max_waiting(max_waiting)), None)
+            let limits =
+                (job.stdin == StdinSpec::PipeChunk).then(|| chunk_limits(&job.values, DiskShare::measure(batch_dir)));
+            (TaskValues::Table(ValueTable::new(max_open).with_chunk_limits(limits)), None)
         }
     };
     let command_job = CommandJob {
@@ -215,10 +220,17 @@ fn prepare_command_job(batch: &Batch, job: &Job, scheduler: &Scheduler, batch_di
     PreparedJob { spec, tasks: PreparedTasks::Command(tasks) }
 }
 
-/// Returns how many chunks of a pipe may be read ahead of the workers.
-fn max_waiting_chunks(values: &JobValues) -> usize {
-    let JobValues::Lists(ValueLists { split_rules: Some(split_rules), .. }) = values else { return MAX_WAITING_CHUNKS };
-    ((MAX_WAITING_CHUNK_BYTES / split_rules.min_chunk_bytes.max(1)) as usize).clamp(1, MAX_WAITING_CHUNKS)
+/// Returns how many chunks of a pipe may be on disk before and after their tasks run.
+fn chunk_limits(values: &JobValues, disk_share: DiskShare) -> ChunkLimits {
+    let chunk_bytes = match values {
+        JobValues::Lists(ValueLists { split_rules: Some(split_rules), .. }) => split_rules.min_chunk_bytes.max(1),
+        _ => 1,
+    };
+    let chunks_within = |max_bytes| (disk_share.cap(max_bytes) / chunk_bytes).max(1) as usize;
+    ChunkLimits {
+        max_waiting: chunks_within(MAX_WAITING_CHUNK_BYTES).min(MAX_WAITING_CHUNKS),
+        max_finished: chunks_within(MAX_FINISHED_CHUNK_BYTES),
+    }
 }
 
 /// Returns the job's setup script, preceded by commands that activate its environment and change into its copy

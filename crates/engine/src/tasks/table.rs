@@ -15,8 +15,17 @@ pub struct ValueTable {
     capacity_available: Notify,
     /// Maximum number of open tasks.
     max_open_tasks: usize,
-    /// Maximum number of new tasks that have not been sent to a worker, or `None` for no separate limit.
-    max_waiting_tasks: Option<usize>,
+    /// `None` unless the tasks process the chunks of a pipe.
+    chunk_limits: Option<ChunkLimits>,
+}
+
+/// Limits on the chunks of a pipe that take up disk space although no worker has them.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct ChunkLimits {
+    /// Maximum number of new tasks that have not been sent to a worker.
+    pub(crate) max_waiting: usize,
+    /// Maximum number of finished tasks whose chunks are not freed yet, because the journal or the sink is behind.
+    pub(crate) max_finished: usize,
 }
 
 #[derive(Debug, Default)]
@@ -25,36 +34,41 @@ struct ValueTableState {
     open_count: usize,
     /// Number of tasks that were ever added.
     added_count: u32,
-    /// True while both limits are lifted.
+    /// True while all limits are lifted.
     is_unbounded: bool,
-    /// The tasks that count toward `max_waiting_tasks`.
+    /// The tasks that count toward [`ChunkLimits::max_waiting`].
     waiting_tasks: BTreeSet<u32>,
+    /// The tasks that count toward [`ChunkLimits::max_finished`].
+    finished_tasks: BTreeSet<u32>,
 }
 
 impl ValueTable {
     pub(crate) fn new(max_open_tasks: usize) -> Self {
-        Self { state: Mutex::default(), capacity_available: Notify::new(), max_open_tasks, max_waiting_tasks: None }
+        Self { state: Mutex::default(), capacity_available: Notify::new(), max_open_tasks, chunk_limits: None }
     }
 
-    /// Also limits the tasks that wait for a worker. Values are then read only as fast as workers accept tasks.
+    /// Also limits the chunks of a pipe. They are then read only as fast as they are processed and freed.
     #[must_use]
-    pub(crate) fn with_max_waiting(self, max_waiting_tasks: Option<usize>) -> Self {
-        Self { max_waiting_tasks, ..self }
+    pub(crate) fn with_chunk_limits(self, chunk_limits: Option<ChunkLimits>) -> Self {
+        Self { chunk_limits, ..self }
     }
 
     /// Waits until another task may be added.
     pub(crate) async fn wait_for_capacity(&self) {
-        let has_too_many_waiting =
-            |state: &ValueTableState| self.max_waiting_tasks.is_some_and(|max| state.waiting_tasks.len() >= max);
+        let has_too_many_chunks = |state: &ValueTableState| {
+            self.chunk_limits.is_some_and(|limits| {
+                state.waiting_tasks.len() >= limits.max_waiting || state.finished_tasks.len() >= limits.max_finished
+            })
+        };
         let is_full = |state: &ValueTableState| {
-            (state.open_count >= self.max_open_tasks || has_too_many_waiting(state)) && !state.is_unbounded
+            (state.open_count >= self.max_open_tasks || has_too_many_chunks(state)) && !state.is_unbounded
         };
         while is_full(&lock(&self.state)) {
             self.capacity_available.notified().await;
         }
     }
 
-    /// Lifts or restores the limits on open and waiting tasks.
+    /// Lifts or restores the limits on open tasks and on chunks.
     pub(crate) fn set_unbounded(&self, is_unbounded: bool) {
         lock(&self.state).is_unbounded = is_unbounded;
         self.capacity_available.notify_one();
@@ -71,9 +85,9 @@ impl ValueTable {
         }
     }
 
-    /// Adds a newly read task, which counts toward `max_waiting_tasks` until it is dispatched.
+    /// Adds a newly read task, which counts toward [`ChunkLimits::max_waiting`] until it is dispatched.
     pub(crate) fn add_waiting(&self, values: ValueRow) {
-        if self.max_waiting_tasks.is_some() {
+        if self.chunk_limits.is_some() {
             let mut state = lock(&self.state);
             let index = state.added_count;
             state.waiting_tasks.insert(index);
@@ -83,13 +97,27 @@ impl ValueTable {
 
     /// Records that a task no longer waits for a worker: it was sent to one, or has finished without running.
     pub(crate) fn mark_dispatched(&self, index: u32) {
-        if self.max_waiting_tasks.is_none() {
+        if self.chunk_limits.is_none() {
             return;
         }
         let was_waiting = lock(&self.state).waiting_tasks.remove(&index);
         if was_waiting {
             self.capacity_available.notify_one();
         }
+    }
+
+    /// Records that a task has finished. Its chunk stays on disk until [`ValueTable::mark_freed`] is called.
+    pub(crate) fn mark_finished(&self, index: u32) {
+        if self.chunk_limits.is_some() {
+            lock(&self.state).finished_tasks.insert(index);
+        }
+    }
+
+    /// Records that the chunk of a finished task no longer counts toward any limit.
+    pub(crate) fn mark_freed(&self, index: u32) {
+        lock(&self.state).finished_tasks.remove(&index);
+        self.mark_dispatched(index);
+        self.capacity_available.notify_one();
     }
 
     /// Undoes [`ValueTable::take`] for a task that is retried.
@@ -144,12 +172,17 @@ mod tests {
     }
 
     #[test]
-    fn dispatching_task_frees_waiting_capacity() {
-        let table = ValueTable::new(9).with_max_waiting(Some(1));
+    fn chunk_uses_capacity_until_it_is_dispatched_and_again_until_it_is_freed() {
+        let table = ValueTable::new(9).with_chunk_limits(Some(ChunkLimits { max_waiting: 1, max_finished: 1 }));
         table.add_waiting(Vec::new());
         let mut capacity_future = pin!(table.wait_for_capacity());
         assert!(!is_ready(capacity_future.as_mut()));
         table.mark_dispatched(0);
+        assert!(is_ready(capacity_future));
+        table.mark_finished(0);
+        let mut capacity_future = pin!(table.wait_for_capacity());
+        assert!(!is_ready(capacity_future.as_mut()));
+        table.mark_freed(0);
         assert!(is_ready(capacity_future));
     }
 

@@ -25,6 +25,7 @@ use titan_faults::inject_in_thread;
 use titan_fs::error_with_path;
 use titan_platform::sync::lock;
 
+use crate::disk_share::DiskShare;
 use crate::shutdown;
 use retention::ChunkRetention;
 pub use retention::overlaps_hole;
@@ -267,10 +268,16 @@ impl SavedPipe {
         let mut buffer = vec![0; READ_BUFFER_BYTES];
         let mut last_byte = None;
         titan_platform::fs::enlarge_pipe(source.as_fd(), READ_BUFFER_BYTES);
+        // Values are never freed, so reading fewer of them ahead would save no space.
+        let max_read_ahead_bytes = if self.is_split() {
+            DiskShare::measure(&backing_file.batch_dir).cap(MAX_READ_AHEAD_BYTES).max(READ_BUFFER_BYTES as u64)
+        } else {
+            MAX_READ_AHEAD_BYTES
+        };
         let end_reason = loop {
             inject_in_thread();
             let mut state = self.lock();
-            while state.received_bytes.saturating_sub(state.consumed_bytes) >= MAX_READ_AHEAD_BYTES {
+            while state.received_bytes.saturating_sub(state.consumed_bytes) >= max_read_ahead_bytes {
                 state = self.wait_for_change(state);
             }
             drop(state);

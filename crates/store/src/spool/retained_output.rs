@@ -9,6 +9,7 @@ use std::io::{self, BufReader, Cursor, Read, Seek};
 use std::ops::Range;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
+use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use titan_fs::{create_private_dir_all, create_private_file, error_with_path};
@@ -17,6 +18,7 @@ use titan_proto::id::{AttemptId, TaskId};
 
 use super::packs::{self, MAX_SMALL_RESULT_BYTES};
 use super::{RETAINED_DIR, Spool, StoredResult, batch_spool};
+use crate::disk_share::DiskShare;
 
 /// Limit on the output that one process retains for completed attempts. All other attempts have a separate budget of
 /// the same size, so that the output of a failure is available however much the other tasks have printed.
@@ -48,11 +50,13 @@ pub(super) struct RetainedOutput {
     dir: PathBuf,
     /// Indexed by [`OutputClass`].
     used_bytes: [AtomicU64; 3],
+    /// Caps the budgets. It is measured on first use, because most spools retain nothing.
+    disk_share: OnceLock<DiskShare>,
 }
 
 impl RetainedOutput {
     pub(super) fn new(dir: PathBuf) -> Self {
-        Self { dir, used_bytes: Default::default() }
+        Self { dir, used_bytes: Default::default(), disk_share: OnceLock::new() }
     }
 
     /// Returns the current limit on one stream, or `None` if the budget is used up.
@@ -61,8 +65,10 @@ impl RetainedOutput {
             return Some(u64::MAX);
         }
         let used_bytes = self.used_bytes[class as usize].load(Ordering::Relaxed);
-        let share_bytes = (BUDGET_BYTES / 2).saturating_sub(used_bytes) / STREAM_SHARE_DIVISOR;
-        (used_bytes < BUDGET_BYTES).then_some(share_bytes.max(MIN_STREAM_LIMIT_BYTES))
+        let disk_share = self.disk_share.get_or_init(|| DiskShare::measure(titan_fs::parent_dir(&self.dir)));
+        let budget_bytes = disk_share.cap(BUDGET_BYTES);
+        let share_bytes = (budget_bytes / 2).saturating_sub(used_bytes) / STREAM_SHARE_DIVISOR;
+        (used_bytes < budget_bytes).then_some(share_bytes.max(MIN_STREAM_LIMIT_BYTES))
     }
 
     fn charge(&self, class: OutputClass, bytes: u64) {
@@ -352,9 +358,25 @@ mod tests {
         }
     }
 
+    fn retained_output_on_disk(free_bytes: u64) -> RetainedOutput {
+        let disk_share = DiskShare::of_free_bytes(free_bytes).into();
+        RetainedOutput { disk_share, ..RetainedOutput::new(PathBuf::new()) }
+    }
+
+    #[test]
+    fn retained_output_leaves_most_of_small_disk_free() {
+        let retained = retained_output_on_disk(320 << 20);
+        let mut retained_bytes = 0;
+        while let Some(limit_bytes) = retained.stream_limit_bytes(OutputClass::Completed) {
+            retained.charge(OutputClass::Completed, limit_bytes);
+            retained_bytes += limit_bytes;
+        }
+        assert_eq!(retained_bytes >> 20, 20);
+    }
+
     #[test]
     fn limit_shrinks_as_budget_is_used() {
-        let retained = RetainedOutput::new(PathBuf::new());
+        let retained = retained_output_on_disk(u64::MAX);
         let limits = [0, 64 << 20, 64 << 20, 128 << 20].map(|bytes| {
             retained.charge(OutputClass::Completed, bytes);
             retained.stream_limit_bytes(OutputClass::Completed)
