@@ -30,6 +30,19 @@ const SATURATION_PER_WAIT: u32 = 20;
 const MIN_SATURATION_LIFETIME: Duration = Duration::from_millis(100);
 const MAX_SATURATION_LIFETIME: Duration = Duration::from_secs(2);
 
+/// Data that is delayed by this much has found a queue on the link.
+const MIN_QUEUE_DELAY: Duration = Duration::from_millis(5);
+/// A queue shows the link's rate once it has lasted for this long and for this many acknowledgments. A receiver that
+/// was briefly busy delays only one or two.
+const MIN_QUEUE_LIFETIME: Duration = Duration::from_millis(20);
+const MIN_QUEUE_ACK_COUNT: u64 = 4;
+/// This much data is compressed after a queue has shown that the link is slow. Compression may remove the queue, so the
+/// link is then measured again.
+const SLOW_LINK_BUDGET_BYTES: usize = 16 << 20;
+/// That budget applies only while less than this is queued in the sender. If a busy receiver has made a fast link seem
+/// slow, the compressor thus cannot become the bottleneck.
+const MAX_BUDGET_BACKLOG_BYTES: u64 = 512 << 10;
+
 /// Compresses `data`. Returns `None` if that would save little.
 pub fn deflate(data: &[u8]) -> Option<Vec<u8>> {
     let mut encoder = DeflateEncoder::new(Vec::new(), LEVEL);
@@ -46,17 +59,50 @@ pub fn inflate(deflated: &[u8]) -> Option<Vec<u8>> {
 
 /// Chooses the writes that are worth compressing: those that would wait for a slow link. The longer the data has been
 /// incompressible, the fewer it tries.
+///
+/// A file is queued all at once, so it waits in the sender. The output of a running task arrives gradually, and the
+/// pacer passes it on at once, so it waits in the link's queue. Either shows that the link is the bottleneck.
 #[derive(Debug, Default)]
 pub(crate) struct CompressionPolicy {
     /// From when on the queued data waits for the link, if there is any.
     waiting_since: Option<Timestamp>,
     saturated_until: Timestamp,
+    link_queue: Option<LinkQueue>,
+    /// The unused part of [`SLOW_LINK_BUDGET_BYTES`].
+    budget_bytes: usize,
     /// Number of writes that were skipped before the last attempt.
     gap: u32,
     writes_until_attempt: u32,
 }
 
+/// What the link has delivered since its queue was last empty.
+#[derive(Debug)]
+struct LinkQueue {
+    since: Timestamp,
+    ack_count: u64,
+    delivered_bytes: u64,
+}
+
 impl CompressionPolicy {
+    /// Records an acknowledgment for `link_bytes`, the last of which spent `queue_delay` in the link's queue.
+    pub(crate) fn on_delivered(&mut self, now: Timestamp, link_bytes: u64, queue_delay: Duration) {
+        if queue_delay < MIN_QUEUE_DELAY {
+            self.link_queue = None;
+            return;
+        }
+        let Some(queue) = &mut self.link_queue else {
+            self.link_queue = Some(LinkQueue { since: now, ack_count: 0, delivered_bytes: 0 });
+            return;
+        };
+        queue.ack_count += 1;
+        queue.delivered_bytes += link_bytes;
+        let lifetime = now.since(queue.since);
+        if lifetime >= MIN_QUEUE_LIFETIME && queue.ack_count >= MIN_QUEUE_ACK_COUNT {
+            let is_slow = (queue.delivered_bytes as f64) < SLOW_LINK_BYTES_PER_S as f64 * lifetime.as_secs_f64();
+            self.budget_bytes = if is_slow { SLOW_LINK_BUDGET_BYTES } else { 0 };
+        }
+    }
+
     /// Records that the sender leaves data queued while it writes `write_bytes`, which may be 0. The time that a fast link
     /// needs for them does not count as waiting.
     pub(crate) fn start_wait(&mut self, now: Timestamp, write_bytes: usize) {
@@ -71,10 +117,19 @@ impl CompressionPolicy {
         }
     }
 
-    pub(crate) fn poll_attempt(&mut self, now: Timestamp, write_bytes: usize, link_bytes_per_s: Option<f64>) -> bool {
+    pub(crate) fn poll_attempt(
+        &mut self,
+        now: Timestamp,
+        write_bytes: usize,
+        queued_bytes: u64,
+        link_bytes_per_s: Option<f64>,
+    ) -> bool {
         let is_slow = link_bytes_per_s.is_some_and(|bytes_per_s| bytes_per_s < SLOW_LINK_BYTES_PER_S as f64);
         let is_saturated = self.saturated_until.since(now) > MIN_SATURATION_LIFETIME;
-        if !is_slow || !is_saturated || !(MIN_INPUT_BYTES..=MAX_INFLATED_BYTES).contains(&write_bytes) {
+        let has_budget = self.budget_bytes > 0 && queued_bytes < MAX_BUDGET_BACKLOG_BYTES;
+        let is_link_the_bottleneck = (is_slow && is_saturated) || has_budget;
+        self.budget_bytes = self.budget_bytes.saturating_sub(write_bytes);
+        if !is_link_the_bottleneck || !(MIN_INPUT_BYTES..=MAX_INFLATED_BYTES).contains(&write_bytes) {
             return false;
         }
         let is_due = self.writes_until_attempt == 0;

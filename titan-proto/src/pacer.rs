@@ -61,6 +61,7 @@ pub struct Pacer {
     /// The link is not fully used until more than this many bytes have been delivered.
     underused_until_bytes: u64,
     queue_delay: QueueDelay,
+    last_queue_delay: Duration,
     capacity: LinkCapacity,
     min_rtt: Duration,
     /// When the link had sent the last acknowledged frame.
@@ -123,6 +124,7 @@ impl Pacer {
             delivery: DeliveryMark { bytes: 0, time: MarkTime::Restart(now) },
             underused_until_bytes: 0,
             queue_delay: QueueDelay::new(now),
+            last_queue_delay: Duration::ZERO,
             capacity: LinkCapacity::new(now),
             min_rtt: Duration::MAX,
             acked_departure: now,
@@ -134,6 +136,11 @@ impl Pacer {
     /// Returns the delivery rate, or `None` if it has not been measured yet.
     pub fn bytes_per_s(&self) -> Option<f64> {
         self.capacity.bytes_per_s()
+    }
+
+    /// Returns how long the last acknowledged frame has waited in the link's queue.
+    pub(crate) fn last_queue_delay(&self) -> Duration {
+        self.last_queue_delay
     }
 
     /// Records a bulk frame as sent, unless it has to wait.
@@ -213,6 +220,7 @@ impl Pacer {
 
         let rtt = now.since(frame.sent_at);
         let queue_delay = self.queue_delay.add_sample(now, frame.sent_at, arrived_at).min(rtt);
+        self.last_queue_delay = queue_delay;
         let path_rtt = rtt.saturating_sub(queue_delay);
         self.min_rtt = self.min_rtt.min(path_rtt);
         let sample_bytes = self.delivery.bytes - frame.prior_delivery.bytes;

@@ -179,7 +179,7 @@ impl Session {
         let (_, write_bytes) = self.last_write;
         let link_bytes_per_s = self.pacer.bytes_per_s();
         let Some(policy) = &mut self.compression else { return false };
-        policy.poll_attempt(now, write_bytes, link_bytes_per_s)
+        policy.poll_attempt(now, write_bytes, self.queued_bulk_bytes, link_bytes_per_s)
     }
 
     /// Records the length of the last write after compression.
@@ -276,7 +276,11 @@ impl Session {
             }
         }
         // Without an arrival time, the pacer sees the delay of both directions.
-        self.delivered_link_bytes += self.pacer.on_acknowledged(now, sequence, bulk_arrival.unwrap_or(now));
+        let link_bytes = self.pacer.on_acknowledged(now, sequence, bulk_arrival.unwrap_or(now));
+        self.delivered_link_bytes += link_bytes;
+        if let (Some(policy), 1..) = (&mut self.compression, link_bytes) {
+            policy.on_delivered(now, link_bytes, self.pacer.last_queue_delay());
+        }
         Ok(())
     }
 

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::simulated_link::{Link, SenderStats, Simulation};
+use super::simulated_link::{Link, SenderStats, Simulation, transfer_time};
 use crate::compression::MAX_INFLATED_BYTES;
 use crate::files::BlobId;
 use crate::frame::{FrameDecoder, FrameError, FrameKind, WireItem, compress, write_frame};
@@ -46,6 +46,30 @@ fn transfer(simulation: &mut Simulation, data: &[u8]) -> SenderStats {
     stats
 }
 
+/// Sends `data` as a task prints it: in pieces of `piece_bytes`, at an average of `bytes_per_s`.
+fn stream(simulation: &mut Simulation, data: &[u8], piece_bytes: usize, bytes_per_s: u64) -> SenderStats {
+    for piece in data.chunks(piece_bytes) {
+        simulation.session(0).send_chunk(0, Bytes::copy_from_slice(piece));
+        simulation.run_for(transfer_time(piece.len(), bytes_per_s));
+    }
+    simulation.run_until_idle(0);
+    simulation.take_stats(0)
+}
+
+#[test]
+fn gradual_output_is_compressed_like_a_file_only_on_slow_link() {
+    let data = text(8 << 20);
+    let slow_link = Link::new(0, 50.0);
+    let file_bytes = transfer(&mut compressing_simulation(slow_link), &data).wire_bytes;
+    for (piece_bytes, bytes_per_s) in
+        [(4 << 10, 7_000_000), (8 << 10, 10_000_000), (64 << 10, 15_000_000), (256 << 10, 3_000_000)]
+    {
+        let wire_bytes = stream(&mut compressing_simulation(slow_link), &data, piece_bytes, bytes_per_s).wire_bytes;
+        assert!(wire_bytes < file_bytes * 5 / 3, "{wire_bytes} instead of {file_bytes} for pieces of {piece_bytes}");
+        assert_eq!(stream(&mut compressing_simulation(FAST_LINK), &data, piece_bytes, bytes_per_s).compressor_bytes, 0);
+    }
+}
+
 #[test]
 fn text_is_compressed_from_the_start_on_slow_or_distant_link() {
     let data = text(2 << 20);
@@ -72,6 +96,15 @@ fn compression_ends_when_the_compressor_is_the_bottleneck() {
     let data = text(1 << 20).repeat(16);
     let compressor_bytes = transfer(&mut simulation, &data).compressor_bytes;
     assert!(compressor_bytes < data.len() / 2, "{compressor_bytes}");
+}
+
+#[test]
+fn earlier_queue_does_not_slow_down_large_transfer_on_fast_link() {
+    let mut simulation = compressing_simulation(Link::new(0, 50.0));
+    assert!(stream(&mut simulation, &text(1 << 20), 8 << 10, 8_000_000).compressor_bytes > 0);
+    simulation.link = FAST_LINK;
+    let compressor_bytes = transfer(&mut simulation, &text(8 << 20)).compressor_bytes;
+    assert!(compressor_bytes < 1 << 20, "{compressor_bytes}");
 }
 
 #[test]
