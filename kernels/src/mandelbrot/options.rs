@@ -12,6 +12,9 @@ pub const FORMAT_2: &str = "format-2";
 
 /// Like [`FORMAT_2`], for a batch in format 3 or older.
 pub const FORMAT_3: &str = "format-3";
+/// A hidden option that marks a batch of format 6 or earlier. Its speed may be `soft` or `even`, and its long tasks are
+/// not split.
+pub const FORMAT_6: &str = "format-6";
 
 /// Name of the option for the output image.
 pub(super) const IMAGE_OUTPUT: &str = "output";

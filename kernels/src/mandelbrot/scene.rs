@@ -10,7 +10,7 @@ use super::grid::ComplexPoint;
 use super::iteration_limit::LimitSearch;
 use super::location::LocationFile;
 use super::location::metadata::{self, ViewCoordinates};
-use super::options::{COUNTS_OUTPUT, FORMAT_2, FORMAT_3, TILES_DIR_OUTPUT};
+use super::options::{COUNTS_OUTPUT, FORMAT_2, FORMAT_3, FORMAT_6, TILES_DIR_OUTPUT};
 use super::palettes::{ColorMapping, PaletteSource, TransferFunction};
 use super::params::ImageParams;
 use super::rules::Arithmetic;
@@ -301,7 +301,11 @@ fn choose_tiling(request: &PlanRequest, params: &ImageParams) -> Result<Tiling, 
     // The files in `--tiles-dir` are written from uncompressed pixels, so the hosts must not compress the tiles into
     // PNG bands.
     let allow_bands = !request.outputs.contains(TILES_DIR_OUTPUT);
-    Ok(Tiling::auto(params.tiling.size, request.slots, bytes_per_pixel, allow_bands))
+    let mut tiling = Tiling::auto(params.tiling.size, request.slots, bytes_per_pixel, allow_bands);
+    if !request.options.contains_key(FORMAT_6) {
+        tiling.refine_strips(request.slots);
+    }
+    Ok(tiling)
 }
 
 /// Parses `--samples`, which must be a perfect square, and returns its square root.

@@ -18,6 +18,12 @@ const MIN_AUTO_TILES_PER_AXIS: u32 = 4;
 /// Target number of tiles per slot (capacity for one running task), so that all slots finish at about the same time.
 const AUTO_TILES_PER_SLOT: u64 = 4;
 
+/// Large strips are divided further, up to this many per slot, because the last ones leave the other slots idle.
+const FINE_STRIPS_PER_SLOT: u64 = 16;
+
+/// Strips of at most this area are not subdivided to reach [`FINE_STRIPS_PER_SLOT`].
+const FINE_STRIP_PIXELS: u64 = 1 << 20;
+
 /// Target number of tiles for a large image, so that finished rows can be written while others are computed.
 const AUTO_TARGET_TILES: u64 = 64;
 
@@ -74,6 +80,18 @@ impl Tiling {
             tiling.subdivide();
         }
         tiling
+    }
+
+    /// Divides the large strips of a band-aligned tiling, so that `slots` finish closer together.
+    pub(super) fn refine_strips(&mut self, slots: u32) {
+        let max_strip_count =
+            (FINE_STRIPS_PER_SLOT * u64::from(slots)).min(self.row_group_count().into()).min(MAX_TILES);
+        while self.is_band_aligned
+            && 2 * u64::from(self.tile_count()) <= max_strip_count
+            && self.largest_rect().area() > FINE_STRIP_PIXELS
+        {
+            self.tile_grid.height *= 2;
+        }
     }
 
     /// Returns true if an automatic tiling should use more and smaller tiles.
@@ -161,7 +179,7 @@ impl Tiling {
 }
 
 /// Returns the start of part `index` when `length` is split into `parts` nearly equal parts.
-fn split_point(index: u32, length: u32, parts: u32) -> u32 {
+pub(super) fn split_point(index: u32, length: u32, parts: u32) -> u32 {
     (u64::from(index) * u64::from(length) / u64::from(parts)) as u32
 }
 
@@ -226,6 +244,16 @@ mod tests {
             prop_assert!(u64::from(tiling.tile_count()) <= MAX_TILES);
             prop_assert!(tiling.largest_rect().area() * (RGB_BYTES + COUNT_BYTES) <= MAX_AUTO_TILE_BYTES);
         }
+    }
+
+    #[test]
+    fn only_large_strips_are_refined_for_many_slots() {
+        let tile_count = |(side, slots)| {
+            let mut tiling = Tiling::auto(Size::square(side), slots, RGB_BYTES, ALLOW_BANDS);
+            tiling.refine_strips(slots);
+            tiling.tile_count()
+        };
+        assert_eq!([(16384, 2), (16384, 16), (16384, 32), (8192, 16)].map(tile_count), [128, 256, 256, 64]);
     }
 
     #[test]

@@ -6,6 +6,7 @@ use std::fs::{self, File, OpenOptions};
 use std::io::{self, BufWriter, Write};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
+use std::thread;
 
 use titan_config::paths::resolve_path;
 use titan_fs::output::is_special_file;
@@ -25,6 +26,8 @@ use crate::video::VideoEncoder;
 
 /// Size of the write buffer of each output.
 const BUFFER_BYTES: usize = 256 << 10;
+/// Hashing less than this is not worth starting a thread.
+const MIN_PARALLEL_HASH_BYTES: usize = 256 << 10;
 
 /// The outputs of one kernel run. Clones share the same files.
 #[derive(Clone)]
@@ -52,7 +55,8 @@ struct PendingOutput {
     hasher: Arc<Mutex<BlobHasher>>,
 }
 
-/// A file that is hashed while it is written, so that committing it does not have to read it again.
+/// A file that is hashed while it is written, so that committing it does not have to read it again. After a
+/// failed write, the hash is wrong and the file must be discarded.
 struct HashingFile {
     file: IncrementalSyncFile,
     hasher: Arc<Mutex<BlobHasher>>,
@@ -60,7 +64,17 @@ struct HashingFile {
 
 impl Write for HashingFile {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.file.write(bytes).inspect(|length| lock(&self.hasher).update(&bytes[..*length]))
+        let Self { file, hasher } = self;
+        thread::scope(|scope| {
+            // Hashing takes about as long as writing, and the output of all slots passes through this one thread.
+            let hash = || lock(hasher).update(bytes);
+            let is_hashed_in_parallel = bytes.len() >= MIN_PARALLEL_HASH_BYTES
+                && thread::Builder::new().name("hash".to_owned()).spawn_scoped(scope, hash).is_ok();
+            if !is_hashed_in_parallel {
+                hash();
+            }
+            file.write_all(bytes).map(|()| bytes.len())
+        })
     }
 
     fn flush(&mut self) -> io::Result<()> {

@@ -27,6 +27,7 @@ mod sink;
 mod video;
 
 use super::deep::Decimal;
+pub use super::options::FORMAT_6;
 use super::options::{FORMAT_2, IMAGE_OUTPUT};
 use super::scene::{FractalScene, SceneKind};
 use super::views::width_to_fit_set;
@@ -36,7 +37,6 @@ use crate::{
     CancelFlag, Compute, ComputeError, FrameRate, Kernel, KernelPlan, OptionError, OptionSpec, OutputSpec, PlanRequest,
 };
 use keyframe::YuvMatrix;
-pub use options::FORMAT_6;
 use options::{FRAMES_OUTPUT, OPTIONS, OUTPUTS, RAMP_OPTION, VIDEO_OUTPUT};
 use plan::VideoPlan;
 use renderer::VideoRenderer;
@@ -204,7 +204,11 @@ fn plan_video(request: &PlanRequest) -> Result<VideoPlan, OptionError> {
         has_video: request.outputs.contains(VIDEO_OUTPUT),
         has_frame_files: request.outputs.contains(FRAMES_OUTPUT),
     };
-    Ok(VideoPlan { video: VideoParams::new(params, schedule, format, fps, target, outputs), notices, orbit })
+    let mut video = VideoParams::new(params, schedule, format, fps, target, outputs);
+    if !request.options.contains_key(FORMAT_6) {
+        video.split_long_tasks(video.balanced_task_frames(request.slots));
+    }
+    Ok(VideoPlan { video, notices, orbit })
 }
 
 #[cfg(test)]

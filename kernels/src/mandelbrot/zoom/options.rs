@@ -10,8 +10,6 @@ pub(super) const FRAMES_OUTPUT: &str = "frames";
 /// Name of the internal option that stores the palette ramp (the mapping from iteration counts to gradient positions)
 /// that was chosen during planning.
 pub(super) const RAMP_OPTION: &str = "spread";
-/// A hidden option that marks a batch of format 6 or earlier, whose speed may be `soft` or `even`.
-pub const FORMAT_6: &str = "format-6";
 
 pub(super) static OPTIONS: &[OptionSpec] = &[
     OptionSpec {

@@ -67,9 +67,10 @@ impl Compute for VideoRenderer {
             return Err(ComputeError::NoSuchTask { task, task_count });
         }
         let frames = video.frame_range(task);
-        let keyframe_depth = video.schedule.depth_at(frames.start);
+        let shared_frames = video.frames_sharing_keyframe(frames.start);
+        let keyframe_depth = video.schedule.depth_at(shared_frames.start);
         let crop_fraction = |frame| video.schedule.depth_at(frame).relative_width / keyframe_depth.relative_width;
-        let size = video.keyframe_size(crop_fraction(frames.end - 1));
+        let size = video.keyframe_size(crop_fraction(shared_frames.end - 1));
         let keyframe = Keyframe::new(size, &self.render_rgb(keyframe_depth, size, cancel)?);
         let mut result = Vec::new();
         for frame in frames {
@@ -148,6 +149,15 @@ mod tests {
             renderer.compute(task_count, &CancelFlag::default()),
             Err(ComputeError::NoSuchTask { task: task_count, task_count })
         );
+    }
+
+    #[test]
+    fn splitting_tasks_does_not_affect_frames() {
+        let video = video_params(&[("view", "seahorse"), ("size", "32x18"), ("seconds", "5")], &[VIDEO_OUTPUT]);
+        let mut split_video = video.clone();
+        split_video.split_long_tasks(3.try_into().unwrap());
+        assert!(split_video.task_count() > video.task_count());
+        assert!(render_pngs(&split_video) == render_pngs(&video));
     }
 
     #[test]

@@ -2,6 +2,8 @@
 
 use std::io::{self, Write};
 
+use rayon::prelude::*;
+
 use super::options::{FRAMES_OUTPUT, VIDEO_OUTPUT};
 use super::video::VideoParams;
 use crate::raster::Size;
@@ -48,30 +50,55 @@ impl VideoSink {
     fn write_ready_frames(&mut self, results: &dyn ResultReader) -> io::Result<()> {
         while let Some(state) = self.task_states.get(self.next_task).filter(|state| **state != TaskResultState::Pending)
         {
-            let state = *state;
             let task = self.next_task as u32;
-            let mut offset = 0;
-            for frame in self.video.frame_range(task) {
+            let frame_count = self.video.frame_range(task).len();
+            if *state == TaskResultState::Completed {
+                self.write_result(task, results)?;
+            } else {
                 // If a task's result is missing, the video repeats the previous frame and no frame files are written.
-                if state == TaskResultState::Completed {
-                    let png = self.video.read_frame_png(task, &mut offset, results)?;
-                    if self.video.outputs.has_frame_files {
-                        let file = self.output_factory.create(FRAMES_OUTPUT, Some(&format!("{:05}.png", frame + 1)));
-                        file?.write_all(&png)?;
-                    }
-                    if self.video.outputs.has_video {
-                        self.last_yuv_frame = self.video.png_to_yuv(&png)?;
-                    }
+                for _ in 0..frame_count {
+                    self.write_last_frame()?;
                 }
-                if let Some(video_stream) = &mut self.video_stream {
-                    video_stream.write_all(b"FRAME\n")?;
-                    video_stream.write_all(&self.last_yuv_frame)?;
-                }
-                self.pixels_written += self.video.pixels_per_frame();
             }
+            self.pixels_written += frame_count as u64 * self.video.pixels_per_frame();
             self.next_task += 1;
         }
         Ok(())
+    }
+
+    /// Writes the frames of a completed task.
+    ///
+    /// Decoding a frame takes a fifth as long as rendering it, so one thread could serve only a few slots. The frames
+    /// are therefore decoded in groups of one per thread. The limit on a task's size also bounds a group's memory.
+    fn write_result(&mut self, task: u32, results: &dyn ResultReader) -> io::Result<()> {
+        let frames: Vec<u32> = self.video.frame_range(task).collect();
+        let mut offset = 0;
+        for group in frames.chunks(rayon::current_num_threads()) {
+            let mut pngs = Vec::new();
+            for frame in group {
+                let png = self.video.read_frame_png(task, &mut offset, results)?;
+                if self.video.outputs.has_frame_files {
+                    let file = self.output_factory.create(FRAMES_OUTPUT, Some(&format!("{:05}.png", frame + 1)));
+                    file?.write_all(&png)?;
+                }
+                pngs.push(png);
+            }
+            if self.video.outputs.has_video {
+                let video = &self.video;
+                let yuv_frames: Vec<_> = pngs.into_par_iter().map(|png| video.png_to_yuv(&png)).collect();
+                for yuv_frame in yuv_frames {
+                    self.last_yuv_frame = yuv_frame?;
+                    self.write_last_frame()?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn write_last_frame(&mut self) -> io::Result<()> {
+        let Some(video_stream) = &mut self.video_stream else { return Ok(()) };
+        video_stream.write_all(b"FRAME\n")?;
+        video_stream.write_all(&self.last_yuv_frame)
     }
 }
 

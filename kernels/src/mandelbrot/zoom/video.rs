@@ -4,6 +4,7 @@
 //! frames. Zoom depth is measured in *octaves*: each octave halves the width of the view in the complex plane.
 
 use std::io;
+use std::num::NonZeroU32;
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -15,13 +16,17 @@ use crate::mandelbrot::palettes::Palette;
 use crate::mandelbrot::params::ImageParams;
 use crate::mandelbrot::ramp::PaletteRamp;
 use crate::mandelbrot::tile::RGB_BYTES;
-use crate::mandelbrot::tiling::Tiling;
+use crate::mandelbrot::tiling::{Tiling, split_point};
 use crate::raster::{Size, in_memory_png};
 use crate::{CancelFlag, ComputeError, FrameRate, ResultReader};
 
 /// The magic prefix of the encoded parameters, for each [`FrameFormat`].
 const MAGIC_V2: &str = "ZOM2";
 const MAGIC_V3: &str = "ZOM3";
+/// Precedes the magic prefix if long tasks are split. The target number of frames and a space follow it.
+const SPLIT_PREFIX: &str = "SPLIT";
+/// Splitting a task is worth another keyframe only if the task takes more than this fraction of a slot's time.
+const TASKS_PER_SLOT: u32 = 4;
 /// Maximum total size of a task's frames as uncompressed YUV. A task has at least one frame, even if that frame is
 /// larger.
 const MAX_TASK_YUV_BYTES: u64 = 64 << 20;
@@ -85,6 +90,10 @@ pub(super) struct VideoParams {
     pub(super) outputs: VideoOutputs,
     /// The frame range of each task.
     task_frames: Vec<Range<u32>>,
+    /// The frames that share each keyframe.
+    keyframe_frames: Vec<Range<u32>>,
+    /// The argument of [`VideoParams::split_long_tasks`], if that has split a task.
+    target_task_frames: Option<NonZeroU32>,
 }
 
 impl VideoParams {
@@ -96,12 +105,52 @@ impl VideoParams {
         target: ZoomTarget,
         outputs: VideoOutputs,
     ) -> Self {
-        let mut video = Self { last_frame, schedule, format, fps, target, outputs, task_frames: Vec::new() };
-        // A frame's pixels depend on its task's keyframe, so the split into tasks must not depend on the requested
-        // outputs.
-        video.task_frames =
-            schedule.split_into_tasks((MAX_TASK_YUV_BYTES / video.yuv_frame_bytes().max(1)).clamp(1, 1 << 16) as u32);
-        video
+        // A frame's pixels depend on its keyframe, so the keyframes must not depend on the requested outputs.
+        let yuv_frame_bytes = last_frame.tiling.size.area() * 3 / 2;
+        let keyframe_frames =
+            schedule.split_into_tasks((MAX_TASK_YUV_BYTES / yuv_frame_bytes.max(1)).clamp(1, 1 << 16) as u32);
+        let task_frames = keyframe_frames.clone();
+        Self {
+            last_frame,
+            schedule,
+            format,
+            fps,
+            target,
+            outputs,
+            task_frames,
+            keyframe_frames,
+            target_task_frames: None,
+        }
+    }
+
+    /// Returns the number of frames per task with which `slots` finish at about the same time. It is at least that of a
+    /// typical keyframe, because each part of a split task renders the keyframe again.
+    pub(super) fn balanced_task_frames(&self, slots: u32) -> NonZeroU32 {
+        let mut frame_counts: Vec<u32> = self.keyframe_frames.iter().map(|frames| frames.len() as u32).collect();
+        frame_counts.sort_unstable();
+        let median = frame_counts[frame_counts.len() / 2];
+        let share = self.schedule.frame_count / TASKS_PER_SLOT / slots.max(1);
+        NonZeroU32::new(median.max(share)).expect("a keyframe has at least one frame")
+    }
+
+    /// Splits the frames of each keyframe into tasks of about `target_frames`. The pixels do not change.
+    ///
+    /// An eased zoom is slowest at its ends, where the tasks have the most frames. No frame can be written before the
+    /// first task has finished, and the last task runs alone.
+    pub(super) fn split_long_tasks(&mut self, target_frames: NonZeroU32) {
+        self.task_frames.clear();
+        for frames in &self.keyframe_frames {
+            let frame_count = frames.len() as u32;
+            let part_count = ((frame_count + target_frames.get() / 2) / target_frames).max(1);
+            let part_start = |part| frames.start + split_point(part, frame_count, part_count);
+            self.task_frames.extend((0..part_count).map(|part| part_start(part)..part_start(part + 1)));
+        }
+        self.target_task_frames = (self.task_frames != self.keyframe_frames).then_some(target_frames);
+    }
+
+    /// Returns all frames that are cropped from the same keyframe as `frame`.
+    pub(super) fn frames_sharing_keyframe(&self, frame: u32) -> Range<u32> {
+        self.keyframe_frames[self.keyframe_frames.partition_point(|frames| frames.end <= frame)].clone()
     }
 
     /// Converts a frame to the video's YUV planes.
@@ -278,7 +327,8 @@ impl VideoParams {
             FrameFormat::V3(ramp, YuvMatrix::Bt601) => format!("{MAGIC_V3}{ramp} 601 "),
             FrameFormat::V3(ramp, YuvMatrix::Bt709) => format!("{MAGIC_V3}{ramp} 709 "),
         };
-        [header.as_bytes(), line.as_bytes(), &self.last_frame.encode()].concat()
+        let split = self.target_task_frames.map(|frames| format!("{SPLIT_PREFIX}{frames} ")).unwrap_or_default();
+        [split.as_bytes(), header.as_bytes(), line.as_bytes(), &self.last_frame.encode()].concat()
     }
 
     /// Parses the output of [`VideoParams::encode`].
@@ -286,6 +336,11 @@ impl VideoParams {
         let parse = || {
             let line_end = bytes.iter().position(|byte| *byte == b'\n')?;
             let line = std::str::from_utf8(&bytes[..line_end]).ok()?;
+            let (target_task_frames, line) = match line.strip_prefix(SPLIT_PREFIX).and_then(|line| line.split_once(' '))
+            {
+                Some((frames, line)) => (Some(frames.parse().ok()?), line),
+                None => (None, line),
+            };
             let (format, line) = match line.strip_prefix(MAGIC_V2) {
                 Some(line) => (FrameFormat::V2, line),
                 None => {
@@ -311,10 +366,13 @@ impl VideoParams {
                 VideoOutputs { has_video: has_video.parse().ok()?, has_frame_files: has_frame_files.parse().ok()? };
             let target = ZoomTarget { initial_width: initial_width.to_owned(), center: center.to_owned() };
             let fps = FrameRate::parse(fps)?;
-            Some(
-                ImageParams::decode(&bytes[line_end + 1..])
-                    .map(|last_frame| Self::new(last_frame, schedule, format, fps, target, outputs)),
-            )
+            Some(ImageParams::decode(&bytes[line_end + 1..]).map(|last_frame| {
+                let mut video = Self::new(last_frame, schedule, format, fps, target, outputs);
+                if let Some(target_frames) = target_task_frames {
+                    video.split_long_tasks(target_frames);
+                }
+                video
+            }))
         };
         parse().unwrap_or(Err(ParamsError::UnknownFormat { kernel: "zoom" }))
     }
@@ -324,8 +382,9 @@ impl VideoParams {
 pub(super) mod tests {
     use proptest::prelude::*;
 
-    use super::super::{FRAMES_OUTPUT, VIDEO_OUTPUT, plan_video};
+    use super::super::{FORMAT_6, FRAMES_OUTPUT, VIDEO_OUTPUT, plan_video};
     use super::*;
+    use crate::PlanRequest;
     use crate::option_parser::test_request;
 
     pub(in super::super) fn video_params(options: &[(&str, &str)], outputs: &[&str]) -> VideoParams {
@@ -366,6 +425,19 @@ pub(super) mod tests {
         // Check that the task size limit took effect, by splitting some half octave into several tasks.
         let half_octave = |frames: &Range<u32>| video_only.schedule.depth_at(frames.start).half_octave;
         assert!(video_only.task_frames.windows(2).any(|pair| half_octave(&pair[0]) == half_octave(&pair[1])));
+    }
+
+    #[test]
+    fn long_tasks_are_split_only_for_many_slots_in_new_batches() {
+        let plan = |slots, extra_options: &[_]| {
+            let options = [&[("view", "seahorse"), ("size", "32x18"), ("seconds", "10")], extra_options].concat();
+            plan_video(&PlanRequest { slots, ..test_request(&options, &[VIDEO_OUTPUT]) }).unwrap().video
+        };
+        let longest_task = |video: &VideoParams| video.task_frames.iter().map(ExactSizeIterator::len).max().unwrap();
+        let [unsplit, split] = [1, 16].map(|slots| plan(slots, &[]));
+        assert_eq!([&unsplit, &split].map(|video| (video.task_count(), longest_task(video))), [(23, 27), (25, 14)]);
+        assert_eq!(plan(16, &[(FORMAT_6, "")]), unsplit);
+        assert_eq!(VideoParams::decode(&split.encode()), Ok(split));
     }
 
     #[test]
