@@ -22,6 +22,8 @@ pub(crate) enum AttemptEvent {
     Output(Vec<u8>),
     /// A later part of the output stream is the content of an output file.
     OutputFile(OutputFileExtent),
+    /// The attempt is reading an output file without sending it.
+    Progress,
     /// A message for the user, such as a warning, to forward to the manager.
     Notice(ToManager),
     /// The next chunk of a checkpoint: saved files from which a later attempt can resume the task.

@@ -12,6 +12,7 @@
 //! - `task-KEY.worker` is the [`WorkerRecord`] of a persistent worker that has moved on to a later attempt.
 //! - `sent-KEY` holds outputs that were sent to the manager, but that it has not acknowledged.
 //! - `outside-KEY` holds files that a task wrote to `..`.
+//! - `copy-N` and `read-only-N` hold copies of inputs, which are not retained.
 //! - `batch` contains the *batch key*, the number under which the batch's retained files are stored.
 //!
 //! While a task runs, its directory `task-KEY` is the only entry of a *private parent*, so that tasks do not share
@@ -38,6 +39,7 @@ use titan_proto::id::AttemptId;
 
 use crate::files::eviction::CacheEvictor;
 use crate::files::retained::{AttemptKey, RetainedFileStore, Retention};
+use crate::files::spare_dirs::SpareDirs;
 use crate::files::start_marker::{WorkerRecord, changes_since};
 
 const TASK_PREFIX: &str = "task-";
@@ -53,7 +55,16 @@ const FALLBACK_PARENT: &str = "/var/tmp";
 /// the outputs and for other tasks.
 const FREE_SPACE_PER_INPUT_BYTE: u64 = 8;
 /// Smaller inputs are not worth a query of the free space.
-const MIN_LARGE_INPUT_BYTES: u64 = 1 << 20;
+pub(crate) const MIN_LARGE_INPUT_BYTES: u64 = 1 << 20;
+
+/// What decides the location of a task's directory.
+pub(crate) struct ScratchNeeds<'a> {
+    /// Whether copies of the task's inputs stay for later tasks.
+    pub(crate) keeps_copies: bool,
+    pub(crate) input_bytes: u64,
+    /// The user's project, if it is on this machine and the task has outputs.
+    pub(crate) output_destination: Option<&'a Path>,
+}
 
 /// The agent's scratch directory and its alternative locations. Each is created on demand, under a unique name.
 #[derive(Debug)]
@@ -70,6 +81,7 @@ pub(crate) struct ScratchDirs {
     pub(crate) dir_locks: DirLocks,
     /// Frees space at the expense of the host cache, and of the blob stores in the scratch directories.
     pub(crate) evictor: Arc<CacheEvictor>,
+    pub(crate) spare_dirs: Arc<SpareDirs>,
     /// The directories of outputs that the manager has not acknowledged.
     sent_dirs: Mutex<BTreeMap<AttemptId, PathBuf>>,
     /// Private parents that are not in use. Creating one for each task would slow down short commands.
@@ -89,6 +101,7 @@ impl ScratchDirs {
             fallback_dir_path,
             id: id.to_owned(),
             dir_locks: DirLocks::default(),
+            spare_dirs: Arc::default(),
             sent_dirs: Mutex::default(),
             idle_parents: Mutex::default(),
         }
@@ -102,23 +115,26 @@ impl ScratchDirs {
     /// Creates and returns the scratch directory to use for a task.
     ///
     /// Unless the user has chosen a directory, `/tmp` is avoided if it is small for the inputs. If it is memory-backed,
-    /// it is also avoided for shared inputs (files that all tasks of a job need), whose copies stay between tasks.
-    pub(crate) fn ensure_dir_for_task(
-        &self,
-        has_shared_inputs: bool,
-        input_bytes: u64,
-        batch_key: u64,
-    ) -> io::Result<&Path> {
+    /// it is also avoided for copies that stay between tasks. The project's file system is preferred, because outputs
+    /// can be moved from there.
+    pub(crate) fn ensure_dir_for_task(&self, needs: &ScratchNeeds<'_>, batch_key: u64) -> io::Result<&Path> {
+        let &ScratchNeeds { keeps_copies, input_bytes, output_destination } = needs;
         let mut scratch_dir = self.ensure_primary_dir()?;
         if std::env::var_os("TMPDIR").is_none() && configured_parent().is_none() {
-            if has_shared_inputs && storage_medium(scratch_dir) == StorageMedium::Memory {
-                scratch_dir = self.ensure_dir_on_disk(0).unwrap_or(scratch_dir);
+            if keeps_copies && storage_medium(scratch_dir) == StorageMedium::Memory {
+                scratch_dir = self.ensure_dir_on_disk(|_| true).unwrap_or(scratch_dir);
+            }
+            if let Some(project) = output_destination
+                && device_of(scratch_dir) != device_of(project)
+            {
+                scratch_dir = self.ensure_dir_on_disk(|dir| is_beside_project(dir, project)).unwrap_or(scratch_dir);
             }
             if input_bytes >= MIN_LARGE_INPUT_BYTES {
                 let free_bytes = free_bytes_beside(scratch_dir);
                 if free_bytes / FREE_SPACE_PER_INPUT_BYTE < input_bytes {
                     // A directory with about as much space is probably on the same file system.
-                    scratch_dir = self.ensure_dir_on_disk(free_bytes * 2 + 1).unwrap_or(scratch_dir);
+                    scratch_dir =
+                        self.ensure_dir_on_disk(|dir| free_bytes_beside(dir) > free_bytes * 2).unwrap_or(scratch_dir);
                 }
             }
         }
@@ -130,13 +146,16 @@ impl ScratchDirs {
         Ok(scratch_dir)
     }
 
-    /// Creates a scratch directory with this much free space: in the host cache if that is on a local disk, or else the
+    /// Creates a scratch directory at a suitable path: in the host cache if that is on a local disk, or else the
     /// fallback.
-    fn ensure_dir_on_disk(&self, min_free_bytes: u64) -> Option<&Path> {
+    fn ensure_dir_on_disk(&self, is_suitable: impl Fn(&Path) -> bool) -> Option<&Path> {
         let cache = titan_fs::parent_dir(&self.cache_scratch_dir);
-        let is_cache_usable = private_dir::is_private(cache) && storage_medium(cache) == StorageMedium::LocalDisk;
+        // The user's machine may have no cache yet.
+        let has_cache =
+            fs::create_dir_all(titan_fs::parent_dir(cache)).and_then(|()| private_dir::ensure(cache)).is_ok();
+        let is_cache_usable = has_cache && storage_medium(cache) == StorageMedium::LocalDisk;
         let mut dirs = is_cache_usable.then_some(&*self.cache_scratch_dir).into_iter().chain(self.fallback_dir());
-        dirs.find(|dir| free_bytes_beside(dir) >= min_free_bytes && self.create_locked(dir).is_ok())
+        dirs.find(|dir| is_suitable(dir) && self.create_locked(dir).is_ok())
     }
 
     /// Creates a private directory, and locks it to show that it is in use.
@@ -271,6 +290,19 @@ fn configured_parent() -> Option<PathBuf> {
 
 fn primary_parent() -> PathBuf {
     configured_parent().unwrap_or_else(std::env::temp_dir)
+}
+
+fn device_of(path: &Path) -> Option<u64> {
+    path.metadata().ok().map(|metadata| metadata.dev())
+}
+
+/// Returns true if `dir` would be on the local disk that has the project, but not inside the project.
+fn is_beside_project(dir: &Path, project: &Path) -> bool {
+    let (Ok(parent), Ok(project)) = (fs::canonicalize(titan_fs::parent_dir(dir)), fs::canonicalize(project)) else {
+        return false;
+    };
+    let is_local_disk = storage_medium(&parent) == StorageMedium::LocalDisk;
+    is_local_disk && device_of(&parent) == device_of(&project) && !parent.starts_with(project)
 }
 
 /// Returns the free space where `dir` is or would be, or 0 if that is unknown.

@@ -3,6 +3,9 @@
 //! Each record has a header with its channel and length, followed by its data. Records appear in the order in which the
 //! agent read the data.
 
+use crate::files::BlobId;
+use crate::id::{AttemptId, Epoch};
+
 /// The kind of task output that a record carries.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum CaptureChannel {
@@ -16,10 +19,12 @@ pub enum CaptureChannel {
     Content = 4,
     /// Part of a nested archive, with the files that a pod cannot keep for `titan fetch`. They are not outputs.
     Kept = 5,
+    /// A [`ContentFile`], in place of all [`Self::Content`] records of one file. Since batch format 7.
+    ContentFile = 6,
 }
 
 impl CaptureChannel {
-    const ALL: [Self; 5] = [Self::Stdout, Self::Stderr, Self::Entry, Self::Content, Self::Kept];
+    const ALL: [Self; 6] = [Self::Stdout, Self::Stderr, Self::Entry, Self::Content, Self::Kept, Self::ContentFile];
 
     /// Returns true if the channel carries files. They follow all of a task's stdout and stderr.
     pub fn is_for_files(self) -> bool {
@@ -32,6 +37,62 @@ pub const HEADER_BYTES: usize = 5;
 /// Maximum length of a record, excluding its header.
 pub const MAX_RECORD_BYTES: usize = 64 << 10;
 
+/// Length of each record of a file's content, except the last.
+pub const CONTENT_RECORD_BYTES: usize = 32 << 10;
+
+/// A file in the spool that holds the content of one output, so that a commit can link it instead of copying it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ContentFile {
+    /// The attempt that wrote the output.
+    pub attempt: AttemptId,
+    /// Distinguishes the content files of the attempt.
+    pub number: u32,
+    /// The hash of the content.
+    pub blob: BlobId,
+    /// The length of the content.
+    pub size_bytes: u64,
+    /// The CRC-32 of the records, with their headers, that would carry the content.
+    pub records_crc: u32,
+}
+
+impl ContentFile {
+    const ENCODED_BYTES: usize = 56;
+
+    /// Returns the name of the spool's subdirectory for the content files of an attempt.
+    pub fn dir_name(attempt: AttemptId) -> String {
+        format!("{attempt}.files")
+    }
+
+    /// Returns the file's path in the spool. The name ends in the hash, so that the file can be verified by itself.
+    pub fn path_in_spool(&self) -> String {
+        format!("{}/{}-{}", Self::dir_name(self.attempt), self.number, self.blob)
+    }
+
+    /// Returns the data of the record.
+    pub fn encode(&self) -> Vec<u8> {
+        let numbers = [self.attempt.epoch.0, self.attempt.number, self.number, self.records_crc].map(u32::to_le_bytes);
+        [&self.blob.0[..], &self.size_bytes.to_le_bytes(), numbers.as_flattened()].concat()
+    }
+
+    /// Parses the data of a record.
+    ///
+    /// # Errors
+    /// Fails if `data` has the wrong length.
+    pub fn decode(data: &[u8]) -> Result<Self, InvalidRecord> {
+        let (blob, rest) = data.split_first_chunk().ok_or(InvalidRecord)?;
+        let (size, rest) = rest.split_first_chunk().ok_or(InvalidRecord)?;
+        let (&[epoch, attempt, number, crc], []) = rest.as_chunks() else { return Err(InvalidRecord) };
+        let [epoch, attempt, number, records_crc] = [epoch, attempt, number, crc].map(u32::from_le_bytes);
+        let attempt = AttemptId { epoch: Epoch(epoch), number: attempt };
+        Ok(Self { attempt, number, blob: BlobId(*blob), size_bytes: u64::from_le_bytes(*size), records_crc })
+    }
+}
+
+/// Returns the length of the records, with their headers, that carry this much of a file's content.
+pub fn content_records_bytes(size_bytes: u64) -> u64 {
+    size_bytes.saturating_add(size_bytes.div_ceil(CONTENT_RECORD_BYTES as u64) * HEADER_BYTES as u64)
+}
+
 /// Encodes a record header.
 pub fn encode_header(channel: CaptureChannel, length: u32) -> [u8; HEADER_BYTES] {
     let [a, b, c, d] = length.to_le_bytes();
@@ -43,7 +104,8 @@ pub fn parse_header(bytes: [u8; HEADER_BYTES]) -> Option<(CaptureChannel, u32)> 
     let [channel, a, b, c, d] = bytes;
     let length = u32::from_le_bytes([a, b, c, d]);
     let channel = CaptureChannel::ALL.into_iter().find(|candidate| *candidate as u8 == channel)?;
-    (length as usize <= MAX_RECORD_BYTES).then_some((channel, length))
+    let max_bytes = if channel == CaptureChannel::ContentFile { ContentFile::ENCODED_BYTES } else { MAX_RECORD_BYTES };
+    (length as usize <= max_bytes).then_some((channel, length))
 }
 
 /// Incrementally splits a stream of records by channel. The stream may arrive in chunks of any size.
@@ -52,6 +114,8 @@ pub struct RecordSplitter {
     partial_header: Vec<u8>,
     /// The channel and the remaining data length of the record that is being read.
     current_record: Option<(CaptureChannel, usize)>,
+    /// The start of a record of [`CaptureChannel::ContentFile`].
+    partial_content_file: Vec<u8>,
 }
 
 /// The stream contains an invalid record header.
@@ -62,7 +126,7 @@ pub struct InvalidRecord;
 impl RecordSplitter {
     /// Consumes the next chunk of the stream, and calls `on_data` with the channel and data of each record in it.
     ///
-    /// A record that spans several chunks is passed to `on_data` in several parts.
+    /// A record that spans several chunks is passed to `on_data` in several parts, unless it is a [`ContentFile`].
     ///
     /// # Errors
     /// Fails if a record header is invalid. The rest of the stream is then unreadable.
@@ -75,7 +139,14 @@ impl RecordSplitter {
             match self.current_record.take() {
                 Some((channel, remaining_bytes)) => {
                     let length = remaining_bytes.min(chunk.len());
-                    on_data(channel, &chunk[..length]);
+                    if channel == CaptureChannel::ContentFile {
+                        self.partial_content_file.extend_from_slice(&chunk[..length]);
+                        if length == remaining_bytes {
+                            on_data(channel, &std::mem::take(&mut self.partial_content_file));
+                        }
+                    } else {
+                        on_data(channel, &chunk[..length]);
+                    }
                     chunk = &chunk[length..];
                     self.current_record = (remaining_bytes > length).then_some((channel, remaining_bytes - length));
                 }
@@ -83,6 +154,11 @@ impl RecordSplitter {
             }
         }
         Ok(())
+    }
+
+    /// Returns how many bytes complete the header or the data that is being read.
+    pub fn pending_bytes(&self) -> usize {
+        self.current_record.map_or(HEADER_BYTES - self.partial_header.len(), |(_, remaining_bytes)| remaining_bytes)
     }
 
     /// Consumes the header bytes at the start of `chunk`, and returns the rest of the chunk.

@@ -196,6 +196,17 @@ pub struct CommandTask {
     pub required_variables: Vec<String>,
     /// The outputs that are sent, as far as they exist, if the task fails.
     pub failure_outputs: Vec<OutputPattern>,
+    /// Selects those of the task's own inputs of which all tasks of a host share one copy.
+    pub read_only_inputs: ReadOnlySelection,
+}
+
+/// Says which files in a task directory are read-only inputs.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ReadOnlySelection {
+    /// The inputs that are declared read-only.
+    pub patterns: Vec<OutputPattern>,
+    /// The task's other declared inputs. Those that lie within one of the `patterns` are exceptions to it.
+    pub writable: Vec<OutputPattern>,
 }
 
 /// Exit status and resource usage of a terminated process.

@@ -149,6 +149,17 @@ pub struct SessionConfig {
     /// The capacity from which the agent determines whether an attempt needs the resources of idle persistent workers,
     /// which the manager counts as free.
     pub resources: HostResources,
+    /// Set for an agent that the manager has started on its own machine.
+    pub manager_dirs: Option<ManagerDirs>,
+}
+
+/// The directories of a manager that its local agent uses, as absolute paths.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ManagerDirs {
+    /// The spool, in which the agent creates a [`crate::capture::ContentFile`] for each large output.
+    pub spool: Vec<u8>,
+    /// The project. An output can be moved there only from the same file system.
+    pub project: Vec<u8>,
 }
 
 /// Availability of the GPUs that tasks may use on a host.
@@ -289,6 +300,12 @@ pub enum ToManager {
     WorkersStopped,
     /// A part of what completed tasks produced is lost, which fails the batch.
     ResultsLost { text: String },
+    /// An attempt has spent this long on copying inputs that it left unchanged, and that another task has read too.
+    InputCopied {
+        /// The input that took longest.
+        path: String,
+        copy_time_ms: u64,
+    },
 }
 
 /// The progress of an agent's transfers.
@@ -402,6 +419,13 @@ impl AttemptOutcome {
     /// Creates a failure for a job whose setup script failed on this host.
     pub fn setup_failed(reason: impl Into<FailureReason>) -> Self {
         Self::without_result(FailureCause::Setup, reason)
+    }
+
+    /// Replaces the summary of the attempt's result, if it has one.
+    pub fn set_result(&mut self, new_summary: ResultSummary) {
+        if let Self::Completed(summary) | Self::Failed { result: Some(summary), .. } = self {
+            *summary = new_summary;
+        }
     }
 
     /// Returns the summary against which the receiver must verify the attempt's bulk stream, if any.

@@ -8,18 +8,15 @@ use std::fs::{self, DirBuilder, File, OpenOptions};
 use std::io::{self, Read, Write};
 use std::mem::take;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
-use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, symlink};
+use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt, symlink};
 use std::path::{Path, PathBuf};
 
 use titan_fs::{UMASK, as_path, normalize};
-use titan_proto::capture::{CaptureChannel, RecordSplitter, encode_header};
+use titan_proto::capture::{CONTENT_RECORD_BYTES, CaptureChannel, RecordSplitter, encode_header};
 use titan_proto::files::{
     ContentSource, DEFAULT_MODES, EXACT_MODE_FLAG, FileEntry, FileEntryDecoder, FileEntryKind, UNCHANGED_DIR_FLAG,
     encode_entry, is_safe_symlink, parent_dirs, relative_target,
 };
-
-/// Length of each record of a file's content, except the last.
-pub const CONTENT_RECORD_BYTES: usize = 32 << 10;
 
 /// A callback that receives the records of an archive. Returning an error aborts packing.
 pub type RecordSink<'r> = &'r mut dyn FnMut(CaptureChannel, &[u8]) -> io::Result<()>;
@@ -60,7 +57,8 @@ pub fn join_path(dir: &[u8], name: &[u8]) -> Vec<u8> {
     if dir.is_empty() { name.to_vec() } else { [dir, b"/", name].concat() }
 }
 
-fn error_with_path(rel_path: &[u8], error: &io::Error) -> io::Error {
+/// Adds a path in the archive to an error.
+pub fn error_with_path(rel_path: &[u8], error: &io::Error) -> io::Error {
     io::Error::new(error.kind(), format!("{}: {error}", as_path(rel_path).display()))
 }
 
@@ -115,6 +113,21 @@ pub fn pack_entry(
     input: Option<&FileEntry>,
     sink: RecordSink<'_>,
 ) -> io::Result<()> {
+    let Some((file, size_bytes)) = pack_metadata(root, rel_path, content_source, input, sink)? else { return Ok(()) };
+    pack_content(&file, size_bytes, sink).map_err(|error| error_with_path(rel_path, &error))
+}
+
+/// The first half of [`pack_entry`]. For a regular file, returns it with its size, and its content must follow.
+///
+/// # Errors
+/// Fails if the path cannot be read or `sink` returns an error.
+pub fn pack_metadata(
+    root: &Path,
+    rel_path: &[u8],
+    content_source: ContentSource,
+    input: Option<&FileEntry>,
+    sink: RecordSink<'_>,
+) -> io::Result<Option<(File, u64)>> {
     let abs_path = root.join(as_path(rel_path));
     let with_path = |error| error_with_path(rel_path, &error);
     let mut metadata = fs::symlink_metadata(&abs_path).map_err(with_path)?;
@@ -125,17 +138,17 @@ pub fn pack_entry(
     } else if metadata.is_symlink() {
         let Some(target) = relative_symlink_target(root, rel_path, &fs::read_link(&abs_path).map_err(with_path)?)
         else {
-            return Ok(());
+            return Ok(None);
         };
         FileEntryKind::Symlink { target }
     } else if metadata.is_file() {
         let flags = rustix::fs::OFlags::NOFOLLOW.bits().cast_signed();
         let opened_file = OpenOptions::new().read(true).custom_flags(flags).open(&abs_path).map_err(with_path)?;
         metadata = opened_file.metadata().map_err(with_path)?;
-        file = Some(opened_file.take(metadata.len()));
+        file = Some((opened_file, metadata.len()));
         FileEntryKind::File { size_bytes: metadata.len(), content: content_source }
     } else {
-        return Ok(());
+        return Ok(None);
     };
     let mtime_ns = metadata.mtime().saturating_mul(1_000_000_000).saturating_add(metadata.mtime_nsec());
     // Ignore a directory's special bits: setgid is inherited from the parent, so the program did not request it.
@@ -156,13 +169,20 @@ pub fn pack_entry(
     let entry = FileEntry { path: rel_path.to_vec(), mode, mtime_ns, kind };
     let encoded = if entry.validation_error().is_none() { encode_entry(&entry) } else { None };
     sink(CaptureChannel::Entry, &encoded.ok_or_else(|| with_path(io::Error::other("the path is too long")))?)?;
-    let Some(mut file) = file else { return Ok(()) };
-    let mut buffer = vec![0; CONTENT_RECORD_BYTES];
-    while file.limit() > 0 {
-        let record = &mut buffer[..file.limit().min(CONTENT_RECORD_BYTES as u64) as usize];
-        file.read_exact(record).map_err(|error| match error.kind() {
-            io::ErrorKind::UnexpectedEof => with_path(io::Error::other("the file was truncated during the transfer")),
-            _ => with_path(error),
+    Ok(file)
+}
+
+/// Packs the first `size_bytes` of a file as records of [`CaptureChannel::Content`].
+///
+/// # Errors
+/// Fails if the file cannot be read or `sink` returns an error.
+pub fn pack_content(file: &File, size_bytes: u64, sink: RecordSink<'_>) -> io::Result<()> {
+    let mut buffer = vec![0; size_bytes.min(CONTENT_RECORD_BYTES as u64) as usize];
+    for offset in (0..size_bytes).step_by(CONTENT_RECORD_BYTES) {
+        let record = &mut buffer[..(size_bytes - offset).min(CONTENT_RECORD_BYTES as u64) as usize];
+        file.read_exact_at(record, offset).map_err(|error| match error.kind() {
+            io::ErrorKind::UnexpectedEof => io::Error::other("the file was truncated during the transfer"),
+            _ => error,
         })?;
         sink(CaptureChannel::Content, record)?;
     }
@@ -299,7 +319,9 @@ impl ArchiveUnpacker {
                 self.total_bytes += bytes.len() as u64;
                 file.write_all(bytes).map_err(|error| error_with_path(&entry.path, &error))
             }
-            (CaptureChannel::Content, _) => Err(io::Error::other("the archive has more data than its files")),
+            (CaptureChannel::Content | CaptureChannel::ContentFile, _) => {
+                Err(io::Error::other("the archive has more data than its files"))
+            }
             (CaptureChannel::Kept, _) => Err(io::Error::other("the archive is nested too deeply")),
             (CaptureChannel::Entry, _) => {
                 for entry in &self.decoder.push(bytes).map_err(io::Error::other)? {

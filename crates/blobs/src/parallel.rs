@@ -14,6 +14,20 @@ const MAX_THREADS: u32 = 4;
 /// The calling thread processes the first chunk, and any for which no thread can be started.
 pub fn map_chunks<T: Sync, R: Send>(items: &[T], file_count: usize, process: impl Fn(&[T]) -> R + Sync) -> Vec<R> {
     let thread_count = if file_count < MIN_PARALLEL_FILES { 1 } else { machine::cores().min(MAX_THREADS) as usize };
+    map_chunks_on(thread_count, items, process)
+}
+
+/// Calls `process` on each item, with one thread for each core, and returns the results in order.
+pub fn map_parallel<'a, T: Sync, R: Send>(items: &'a [T], process: impl Fn(&'a T) -> R + Sync) -> Vec<R> {
+    let process_chunk = |chunk: &'a [T]| chunk.iter().map(&process).collect::<Vec<R>>();
+    map_chunks_on(machine::cores().max(1) as usize, items, process_chunk).into_iter().flatten().collect()
+}
+
+fn map_chunks_on<'a, T: Sync, R: Send>(
+    thread_count: usize,
+    items: &'a [T],
+    process: impl Fn(&'a [T]) -> R + Sync,
+) -> Vec<R> {
     let mut chunks = items.chunks(items.len().div_ceil(thread_count).max(1));
     let first_chunk = chunks.next();
     thread::scope(|scope| {

@@ -238,16 +238,40 @@ impl BlobStore {
             return Ok(false);
         }
         partial.acquire()?;
-        let path = blob_path(&self.dir, partial.id);
-        mark_verified(&partial.file, boot_marker_nanos());
-        let rename = || fs::rename(&partial.temp_file.path, &path);
-        // The subdirectory nearly always exists.
-        let result =
-            rename().or_else(|_| private_dir::ensure(path.parent().unwrap_or(&self.dir)).and_then(|()| rename()));
+        let result = self.move_into_store(&partial.file, &partial.temp_file.path, partial.id);
         partial.temp_file.deletes_on_drop = result.is_err();
-        result?;
-        self.verified_blobs.insert(partial.id);
-        self.total_bytes = self.total_bytes.map(|total_bytes| total_bytes + partial.written_bytes());
+        result.and_then(|()| self.count_added_bytes(partial.written_bytes(), is_in_use)).map(|()| true)
+    }
+
+    /// Returns an unused path in the store, at which a file for [`Self::insert_file`] can be created.
+    pub fn reserve_temp_path(&self) -> io::Result<PathBuf> {
+        self.ensure_partial_dir(&self.partial_dir).map(|()| self.private_partial_path(BlobId::default()))
+    }
+
+    /// Like [`Self::commit`], for a complete file that is known to have the hash `id`.
+    pub fn insert_file(&mut self, temp_path: &Path, id: BlobId, is_in_use: impl Fn(BlobId) -> bool) -> io::Result<()> {
+        let file = File::open(temp_path)?;
+        let size_bytes = file.metadata()?.len();
+        // Replacing a file would make ext4 write the new one to disk at once.
+        if self.verify_blob(id, size_bytes) {
+            return fs::remove_file(temp_path);
+        }
+        self.move_into_store(&file, temp_path, id)?;
+        self.count_added_bytes(size_bytes, is_in_use)
+    }
+
+    fn move_into_store(&mut self, file: &File, temp_path: &Path, id: BlobId) -> io::Result<()> {
+        let path = blob_path(&self.dir, id);
+        mark_verified(file, boot_marker_nanos());
+        let rename = || fs::rename(temp_path, &path);
+        // The subdirectory nearly always exists.
+        rename().or_else(|_| private_dir::ensure(path.parent().unwrap_or(&self.dir)).and_then(|()| rename()))?;
+        self.verified_blobs.insert(id);
+        Ok(())
+    }
+
+    fn count_added_bytes(&mut self, added_bytes: u64, is_in_use: impl Fn(BlobId) -> bool) -> io::Result<()> {
+        self.total_bytes = self.total_bytes.map(|total_bytes| total_bytes + added_bytes);
         if self.total_bytes.is_none_or(|total_bytes| total_bytes > self.eviction_threshold_bytes) {
             let total_bytes = self.evict(is_in_use)?;
             self.total_bytes = Some(total_bytes);
@@ -255,7 +279,7 @@ impl BlobStore {
             // commit.
             self.eviction_threshold_bytes = self.max_bytes.max(total_bytes + self.max_bytes / 16);
         }
-        Ok(true)
+        Ok(())
     }
 
     /// Removes the least recently used blobs until the store is within its limit or only protected blobs remain.

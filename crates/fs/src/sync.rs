@@ -8,7 +8,9 @@ use std::path::{Path, PathBuf};
 use std::thread;
 
 use rustix::io::{Errno, retry_on_intr};
-use titan_platform::fs::{FSYNC_FLUSHES_DISK, sync_file_system};
+use titan_platform::StorageMedium;
+use titan_platform::fs::{FSYNC_FLUSHES_DISK, storage_medium, sync_file_system};
+use titan_platform::machine::unwritten_bytes;
 
 use crate::path::{error_with_path, parent_dir};
 
@@ -18,6 +20,10 @@ const MAX_SYNC_THREADS: usize = 8;
 /// Maximum number of files to sync individually. Each sync costs about as much as a small write, so above this limit
 /// the whole file system is synced instead.
 const MAX_INDIVIDUAL_SYNCS: usize = 200;
+/// With more files than this, syncing a local file system is also cheaper if the machine has little else to write.
+const MAX_CHEAP_SYNCS: usize = 8;
+/// About this much is written in the time of one sync.
+const BYTES_PER_SYNC: u64 = 512 << 10;
 
 /// Syncs each distinct file once. Missing files are skipped, because a file is only deleted once it is no longer
 /// needed.
@@ -36,8 +42,7 @@ fn sync_paths(paths: &[&Path]) -> io::Result<()> {
     if paths.len() <= 1 {
         return paths.iter().try_for_each(|path| sync(path));
     }
-    let dir = parent_dir(paths[0]);
-    if paths.len() > MAX_INDIVIDUAL_SYNCS
+    if let Some(dir) = find_file_system_to_sync(paths)
         && let Some(result) = sync_file_system(dir)
     {
         return result.map_err(|error| error_with_path(dir, &error));
@@ -48,20 +53,41 @@ fn sync_paths(paths: &[&Path]) -> io::Result<()> {
     }
     // On this platform, `fsync` does not flush the disk cache. A full flush is slow but covers the whole device, so do
     // one per device.
-    let device_id = |path: &Path| File::open(path).and_then(|file| file.metadata()).ok().map(|metadata| metadata.dev());
     let path_per_device: BTreeMap<Option<u64>, &Path> = paths.iter().map(|path| (device_id(path), *path)).collect();
     path_per_device.into_values().try_for_each(sync)
+}
+
+fn device_id(path: &Path) -> Option<u64> {
+    path.metadata().ok().map(|metadata| metadata.dev())
+}
+
+/// Returns a directory on the file system that has all of `paths`, if syncing all of it is cheaper than syncing them.
+fn find_file_system_to_sync<'p>(paths: &[&'p Path]) -> Option<&'p Path> {
+    let dir = parent_dir(paths[0]);
+    let has_little_to_write = || unwritten_bytes().is_some_and(|bytes| bytes <= paths.len() as u64 * BYTES_PER_SYNC);
+    let is_cheaper = paths.len() > MAX_INDIVIDUAL_SYNCS
+        || (paths.len() > MAX_CHEAP_SYNCS && storage_medium(dir) == StorageMedium::LocalDisk && has_little_to_write());
+    if !is_cheaper {
+        return None;
+    }
+    let dirs: BTreeSet<&Path> = paths.iter().map(|path| parent_dir(path)).collect();
+    let device = device_id(dir)?;
+    dirs.into_iter().all(|dir| device_id(dir) == Some(device)).then_some(dir)
 }
 
 fn fsync_concurrently(paths: &[&Path]) -> io::Result<()> {
     let fsync = |file: &File| Ok(retry_on_intr(|| rustix::fs::fsync(file))?);
     let sync_chunk = |chunk: &[&Path]| chunk.iter().try_for_each(|path| sync_with(path, fsync));
     thread::scope(|scope| {
-        let spawn_results = paths.chunks(paths.len().div_ceil(MAX_SYNC_THREADS)).map(|chunk| {
+        let mut chunks = paths.chunks(paths.len().div_ceil(MAX_SYNC_THREADS));
+        let own_chunk = chunks.next().unwrap_or_default();
+        let spawn_results = chunks.map(|chunk| {
             let thread = thread::Builder::new().spawn_scoped(scope, move || sync_chunk(chunk));
             thread.map_err(|_| chunk)
         });
-        spawn_results.collect::<Vec<_>>().into_iter().try_for_each(|spawn_result| match spawn_result {
+        let spawn_results: Vec<_> = spawn_results.collect();
+        sync_chunk(own_chunk)?;
+        spawn_results.into_iter().try_for_each(|spawn_result| match spawn_result {
             Ok(thread) => thread.join().expect("sync threads do not panic"),
             // Spawning failed, so sync this chunk on the current thread.
             Err(chunk) => sync_chunk(chunk),

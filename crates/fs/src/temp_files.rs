@@ -72,6 +72,10 @@ impl TempFileRegistry {
         for path in &state.paths {
             remove_path(path);
         }
+        // Otherwise the next process would look for every path that the batch has used.
+        if state.paths.iter().all(|path| path.symlink_metadata().is_err()) {
+            let _ = state.manifest.set_len(0);
+        }
     }
 }
 

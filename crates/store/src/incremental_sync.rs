@@ -3,7 +3,6 @@
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, Write};
-use std::num::NonZeroU64;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, LazyLock};
@@ -123,10 +122,8 @@ impl Write for IncrementalSyncFile {
         };
         let length = file.write(bytes)?;
         self.written_bytes += length as u64;
-        if let Some(pending_bytes) = NonZeroU64::new(self.written_bytes - self.writeback_offset)
-            .filter(|pending_bytes| pending_bytes.get() >= WRITEBACK_INTERVAL_BYTES)
-        {
-            start_writeback(file, self.writeback_offset, pending_bytes);
+        if self.written_bytes - self.writeback_offset >= WRITEBACK_INTERVAL_BYTES {
+            start_writeback(file);
             self.writeback_offset = self.written_bytes;
         }
         if self.written_bytes - self.last_sync_offset >= SYNC_INTERVAL_BYTES {

@@ -9,6 +9,20 @@ use std::time::Duration;
 const MAX_IMMEDIATE_SYNCS: u32 = 8;
 const RATE_WINDOW: Duration = Duration::from_millis(100);
 const SYNC_DELAY: Duration = Duration::from_millis(10);
+/// A sync of low urgency waits for at most this many times [`SYNC_DELAY`].
+const MAX_LOW_URGENCY_DELAYS: usize = 5;
+
+/// What the delay of a sync costs the log's user.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum SyncUrgency {
+    /// There is enough other work, and the work that follows a sync is cheaper in large groups.
+    Low,
+    /// A busy log delays the sync briefly.
+    #[default]
+    Normal,
+    /// Nothing else can be done until the sync.
+    High,
+}
 
 /// Decides whether to delay a sync, based on the recent sync rate.
 #[derive(Debug)]
@@ -36,6 +50,13 @@ impl GroupCommit {
         self.is_under_load |= self.syncs_in_window > MAX_IMMEDIATE_SYNCS;
         self.is_under_load.then_some(SYNC_DELAY)
     }
+
+    /// Returns the delays before a sync. The iterator consults `urgency` before each one.
+    pub fn delays(&mut self, now: Duration, urgency: impl Fn() -> SyncUrgency) -> impl Iterator<Item = Duration> {
+        let load_delay = if urgency() == SyncUrgency::Normal { self.next_sync_delay(now) } else { None };
+        let low_urgency_delays = std::iter::repeat_n(SYNC_DELAY, MAX_LOW_URGENCY_DELAYS);
+        load_delay.into_iter().chain(low_urgency_delays.take_while(move |_| urgency() == SyncUrgency::Low))
+    }
 }
 
 #[cfg(test)]
@@ -54,6 +75,18 @@ mod tests {
             group_commit.next_sync_delay(*now).is_some()
         };
         (0..sync_count).filter(is_delayed).count()
+    }
+
+    #[test]
+    fn delay_depends_on_urgency() {
+        let mut group_commit = GroupCommit::new(Duration::ZERO);
+        count_delayed_syncs(&mut group_commit, &mut Duration::default(), 20, 1);
+        let now = Duration::from_millis(21);
+        let mut count_delays = |urgency| group_commit.delays(now, move || urgency).count();
+        assert_eq!([SyncUrgency::Low, SyncUrgency::Normal, SyncUrgency::High].map(&mut count_delays), [5, 1, 0]);
+
+        let urgency = std::cell::Cell::new(SyncUrgency::Low);
+        assert_eq!(group_commit.delays(now, || urgency.get()).inspect(|_| urgency.set(SyncUrgency::High)).count(), 1);
     }
 
     #[test]

@@ -13,7 +13,7 @@ mod storage;
 mod writer;
 
 pub use frame::{HEADER_BYTES, WalFormat, WalFrame, WalReadError};
-pub use group_commit::GroupCommit;
+pub use group_commit::{GroupCommit, SyncUrgency};
 pub use memory::MemoryStorage;
 pub use reader::{WalExtent, scan, scan_from};
 pub use storage::{WalStorage, open_file};

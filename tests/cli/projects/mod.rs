@@ -12,7 +12,11 @@ mod file_model;
 #[cfg(target_os = "linux")]
 mod file_oracle;
 #[cfg(target_os = "linux")]
+mod input_copies;
+#[cfg(target_os = "linux")]
 mod kept_files;
+#[cfg(target_os = "linux")]
+mod large_outputs;
 #[cfg(target_os = "linux")]
 mod local_run;
 #[cfg(target_os = "linux")]

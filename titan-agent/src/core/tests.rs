@@ -13,6 +13,7 @@ const LEASE_MS: u64 = 60_000;
 
 fn session_config(slots: u32, heartbeat_ms: u64, lease_ms: u64) -> SessionConfig {
     SessionConfig {
+        manager_dirs: None,
         batch: "b".to_owned(),
         host: "h".to_owned(),
         slots,

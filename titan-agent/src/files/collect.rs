@@ -9,9 +9,10 @@ use titan_blobs::archive::{ArchiveEntryError, find_entry_error, list_dir, list_r
 use titan_blobs::database::{is_database, log_suffixes};
 use titan_fs::as_path;
 use titan_proto::failure::{FailureKind, FailureReason};
-use titan_proto::files::{OutputPattern, has_glob, outside, unescape_glob};
+use titan_proto::files::{OutputPattern, has_glob, outside, parent_dirs, unescape_glob};
 
 use super::materialize::is_within;
+use super::read_only::Violation;
 
 /// The reason why an output cannot be sent.
 #[derive(Debug, thiserror::Error)]
@@ -33,6 +34,11 @@ pub(crate) enum OutputError {
     OfWorker { pattern: PathBuf },
     #[error("output {directory}: the directory is a symlink that points outside the task directory")]
     EscapingDirectory { directory: PathBuf },
+    #[error(
+        "read-only input {path} was changed while the task ran: {}; if tasks must change it, do not declare it read-only",
+        violation.describe()
+    )]
+    ChangedReadOnlyInput { path: PathBuf, violation: Violation },
     #[error("skipped output {path}: {source}")]
     Skipped { path: PathBuf, source: ArchiveEntryError },
     /// The message of the inner error starts with the path.
@@ -85,7 +91,9 @@ pub(crate) fn find_outputs(
     for (index, output) in (0..).zip(outputs) {
         // The leading directories of the pattern, which contain all of its matches.
         let base_dir = output.base_dir();
-        if !is_within(task_dir, &task_dir.join(as_path(&base_dir))) {
+        let is_symlink = |dir: &[u8]| !dir.is_empty() && task_dir.join(as_path(dir)).is_symlink();
+        let has_symlink = parent_dirs(&base_dir).chain([&base_dir[..]]).any(is_symlink);
+        if has_symlink && !is_within(task_dir, &task_dir.join(as_path(&base_dir))) {
             return Err(OutputError::EscapingDirectory { directory: as_path(&base_dir).to_owned() });
         }
         let mut matches = expand_pattern(task_dir, output)?;

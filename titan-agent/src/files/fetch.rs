@@ -22,7 +22,7 @@ use titan_blobs::download::{BlobDownloader, DownloadError, DownloadEvent};
 use titan_blobs::partial::TempBlobFile;
 use titan_blobs::pins::BlobPin;
 use titan_blobs::store::open_blob;
-use titan_fs::{as_path, cache};
+use titan_fs::as_path;
 use titan_proto::codec;
 use titan_proto::command::{STDIN_CHUNK_PATH, VERSION_STORE_PATH};
 use titan_proto::files::{
@@ -35,6 +35,7 @@ use titan_proto::message::AttemptOutcome;
 use super::eviction::{CacheEvictor, DownloadReclaimer, has_room_to_cache};
 use super::materialize::MaterializeError;
 use super::messages::{FetchCommand, FetchEvent, StagedInputs};
+use super::spare_dirs::SpareDirs;
 
 /// How long a check that a file set's blobs are stored remains valid, per blob in the set. Rechecking is necessary only
 /// because the user may delete a store.
@@ -64,6 +65,7 @@ pub struct BlobFetcher {
     missing_blobs: BTreeMap<FileSetId, BTreeSet<BlobId>>,
     /// The files of the single-use blobs that have been downloaded.
     single_use_files: BTreeMap<BlobId, Arc<TempBlobFile>>,
+    pub(super) spare_dirs: Arc<SpareDirs>,
     /// The events to return from the current call to [`Self::handle`].
     events: Vec<FetchEvent>,
 }
@@ -139,7 +141,7 @@ impl BlobFetcher {
                 self.release(attempt);
                 self.stage_postponed();
             }
-            FetchCommand::Delete(path) => cache::force_remove(&path),
+            FetchCommand::Delete(path) => self.spare_dirs.remove_tree(&path),
             FetchCommand::Idle => {
                 self.downloader.release_partial_files();
                 self.stage_postponed();

@@ -29,6 +29,8 @@ pub(crate) enum MaterializeError {
     OriginalMissing { original: PathBuf },
     /// The content of an input does not match its hash.
     HashMismatch { path: Vec<u8> },
+    /// The user's original file for a read-only input has changed while another task was reading it.
+    OriginalChanged { original: PathBuf },
     /// The host lacks the target of a symlink, which the user's machine has.
     MissingTarget { path: Vec<u8>, target: Vec<u8>, is_synced: bool },
     /// An I/O error at `path`. An empty path refers to the task directory itself.
@@ -56,6 +58,10 @@ impl MaterializeError {
             Self::OriginalMissing { original } => {
                 AttemptOutcome::inputs_changed(format!("input {} no longer exists", original.display()))
             }
+            Self::OriginalChanged { original } => AttemptOutcome::inputs_changed(format!(
+                "read-only input {} has changed while another task was reading it; check the file, and resume the batch",
+                original.display()
+            )),
             Self::HashMismatch { path } => AttemptOutcome::inputs_changed(format!(
                 "input '{}' was modified after Titan had read it",
                 as_path(&path).display()

@@ -13,6 +13,8 @@ use titan_proto::files::{BlobRequest, FileEntry, FileListBlob, FileSetId};
 use titan_proto::id::AttemptId;
 use titan_proto::message::AttemptOutcome;
 
+use super::read_only::ReadOnlyInputs;
+
 /// The inputs of an attempt, once all of their blobs are available on this host.
 #[derive(Debug, Clone, Default)]
 pub struct StagedInputs {
@@ -25,6 +27,8 @@ pub struct StagedInputs {
     pub stdin_segments: Vec<FileEntry>,
     /// The blob store directories. Each required blob is in one of them.
     pub store_dirs: Vec<PathBuf>,
+    /// The targets of the read-only inputs, once these are symlinks among the `task_inputs`.
+    pub(crate) read_only: Arc<ReadOnlyInputs>,
     /// Keeps the files of single-use blobs in `stdin_segments` from being deleted.
     pub(crate) single_use_files: Vec<Arc<TempBlobFile>>,
     /// Protects the blobs of `shared_inputs` from eviction.

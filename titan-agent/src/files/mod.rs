@@ -9,6 +9,9 @@
 //! - `workspace` tracks the inputs in a task directory, using the metadata snapshots from `stamp`. A *workspace* is a
 //!   task directory together with this state.
 //! - `pool` reuses workspaces within a batch, and `project_cache` reuses them across batches.
+//! - `spare_copies` passes the unchanged copies of inputs from one directory to another, and `spare_dirs` reuses
+//!   empty directories.
+//! - `read_only` links the inputs that all tasks of the host share one copy of.
 //! - `changes` lists and classifies the files that a task wrote. `start_marker` recovers that list after a crash.
 //! - `collect` finds a task's declared outputs.
 //! - `output_cache` adds the outputs that other tasks will read to the blob store.
@@ -32,7 +35,10 @@ mod messages;
 pub(crate) mod output_cache;
 pub(crate) mod pool;
 pub(crate) mod project_cache;
+pub(crate) mod read_only;
 pub(crate) mod retained;
+pub(crate) mod spare_copies;
+pub(crate) mod spare_dirs;
 pub(crate) mod stamp;
 pub(crate) mod start_marker;
 mod walk;
@@ -50,6 +56,7 @@ use titan_proto::message::TransferSample;
 use eviction::CacheEvictor;
 pub use fetch::BlobFetcher;
 pub use messages::{FetchCommand, FetchEvent, StagedInputs};
+use spare_dirs::SpareDirs;
 
 /// The time without a command after which the fetch thread handles [`FetchCommand::Idle`].
 const IDLE_DELAY: Duration = Duration::from_millis(100);
@@ -81,6 +88,7 @@ pub(crate) fn spawn_fetch_thread(
     max_cache_bytes: u64,
     scratch_dirs: Vec<PathBuf>,
     evictor: Arc<CacheEvictor>,
+    spare_dirs: Arc<SpareDirs>,
     progress: Arc<FetchProgress>,
     on_events: impl Fn(Vec<FetchEvent>) + Send + 'static,
 ) -> std::io::Result<Sender<FetchCommand>> {
@@ -89,6 +97,7 @@ pub(crate) fn spawn_fetch_thread(
         let mut fetcher =
             BlobFetcher::new(host_name, titan_blobs::store::candidate_dirs(scratch_dirs), max_cache_bytes);
         fetcher.set_evictor(evictor);
+        fetcher.spare_dirs = spare_dirs;
         loop {
             let timeout = if fetcher.has_pending_work() { IDLE_DELAY } else { Duration::MAX };
             let command = match receiver.recv_timeout(timeout) {

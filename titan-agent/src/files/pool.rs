@@ -13,14 +13,15 @@ use titan_platform::sync::lock;
 use titan_proto::command::ProjectId;
 use titan_proto::files::{FileEntry, FileEntryKind};
 
+use super::spare_copies::SpareCopies;
 use super::workspace::TaskWorkspace;
 
 /// Maximum interval between checks of whether a waiting attempt was stopped.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// Assumed throughput for estimating how long a copy takes.
-const COPY_BYTES_PER_SECOND: f64 = 1e9;
+/// The assumed time to create a file, without its content.
 const COPY_TIME_PER_FILE: Duration = Duration::from_micros(40);
-/// Copies that are estimated to take at least this long run one at a time. Cheaper copies start immediately.
+/// Copies whose files take at least this long to create run one at a time, because they would contend for the file
+/// system's metadata. Other copies start immediately, however large their files are.
 const EXPENSIVE_COPY_THRESHOLD: Duration = Duration::from_millis(10);
 /// Inputs below this size are copied without checking the free space.
 const MIN_SPACE_CHECK_BYTES: u64 = 1 << 20;
@@ -30,6 +31,7 @@ const MIN_SPACE_CHECK_BYTES: u64 = 1 << 20;
 pub(crate) struct WorkspacePool {
     state: Mutex<WorkspacePoolState>,
     permit_released: Condvar,
+    pub(crate) spares: Arc<SpareCopies>,
 }
 
 #[derive(Debug, Default)]
@@ -90,8 +92,7 @@ impl WorkspacePool {
         mut should_keep_waiting: impl FnMut(bool) -> bool,
     ) -> Option<(WorkspacePermit, Option<TaskWorkspace>)> {
         let file_count = request.shared_inputs.map_or(0, |shared_inputs| shared_inputs.len() as u32);
-        let copy_time = Duration::from_secs_f64(request.shared_input_bytes as f64 / COPY_BYTES_PER_SECOND)
-            + COPY_TIME_PER_FILE * file_count;
+        let copy_time = COPY_TIME_PER_FILE * file_count;
         let mut state = lock(&self.state);
         let permits_at_disk_full = request.was_disk_full.then_some(state.active_permits);
         loop {
@@ -107,6 +108,10 @@ impl WorkspacePool {
                 && let Some(unneeded_index) = (0..state.idle.len()).find(|index| Some(*index) != reusable_index)
             {
                 cache::force_remove(&state.idle.remove(unneeded_index).1.path);
+                continue;
+            }
+            if lacks_space && let Some(path) = self.spares.first_path() {
+                self.spares.remove(&path);
                 continue;
             }
             let is_expensive = reusable_index.is_none() && copy_time >= EXPENSIVE_COPY_THRESHOLD;
@@ -152,23 +157,27 @@ impl WorkspacePool {
         WorkspacePermit { pool: Arc::clone(self), copying_bytes: 0, is_expensive_copy: false }
     }
 
-    /// Returns the directory that holds the idle workspaces, if there are any.
+    /// Returns the directory that holds the idle workspaces and the spare copies, if there are any.
     pub(super) fn idle_dir(&self) -> Option<PathBuf> {
-        Some(lock(&self.state).idle.first()?.1.path.parent()?.to_owned())
+        let workspace_path = lock(&self.state).idle.first().map(|(_, workspace)| workspace.path.clone());
+        Some(workspace_path.or_else(|| self.spares.first_path())?.parent()?.to_owned())
     }
 
-    /// Lists the idle workspaces, least recently used first.
+    /// Lists the spare copies, and then the idle workspaces, least recently used first.
     pub(super) fn list_idle(&self) -> Vec<CacheEntry> {
         let to_entry = |(_, workspace): &(_, TaskWorkspace)| CacheEntry {
             path: workspace.path.clone(),
             size_bytes: total_bytes(&workspace.shared_inputs),
             idle_time: Duration::ZERO,
         };
-        lock(&self.state).idle.iter().map(to_entry).collect()
+        let mut entries = self.spares.list();
+        entries.extend(lock(&self.state).idle.iter().map(to_entry));
+        entries
     }
 
-    /// Deletes a workspace, unless an attempt has taken it.
+    /// Deletes a workspace or a spare copy, unless an attempt has taken it.
     pub(super) fn remove_idle(&self, path: &Path) {
+        self.spares.remove(path);
         let removed = lock(&self.state).idle.extract_if(.., |(_, workspace)| workspace.path == path).next();
         if removed.is_some() {
             cache::force_remove(path);
@@ -210,6 +219,12 @@ fn has_space(dir: &Path, needed_bytes: u64, copying_bytes: u64) -> bool {
 impl WorkspacePermit {
     /// Records that the attempt has finished copying its inputs.
     pub(crate) fn finish_copying(&mut self) {
+        self.end_copy();
+        let slots = lock(&self.pool.state).peak_permits;
+        self.pool.spares.on_task_started(slots);
+    }
+
+    fn end_copy(&mut self) {
         let mut state = lock(&self.pool.state);
         state.copying_bytes -= std::mem::take(&mut self.copying_bytes);
         state.is_expensive_copy_running &= !std::mem::take(&mut self.is_expensive_copy);
@@ -218,7 +233,7 @@ impl WorkspacePermit {
     /// Returns true if another workspace is active or idle, so that waiting can free disk space.
     pub(crate) fn has_other_workspaces(&self) -> bool {
         let state = lock(&self.pool.state);
-        state.active_permits > 1 || !state.idle.is_empty()
+        state.active_permits > 1 || !state.idle.is_empty() || self.pool.spares.first_path().is_some()
     }
 
     /// Returns a workspace to the pool. The workspace must contain only shared inputs.
@@ -228,6 +243,7 @@ impl WorkspacePermit {
         let evicted = if state.idle.len() > state.peak_permits { Some(state.idle.remove(0)) } else { None };
         drop(state);
         if let Some((_, workspace)) = evicted {
+            workspace.spare_shared_inputs();
             cache::force_remove(&workspace.path);
         }
     }
@@ -235,7 +251,7 @@ impl WorkspacePermit {
 
 impl Drop for WorkspacePermit {
     fn drop(&mut self) {
-        self.finish_copying();
+        self.end_copy();
         lock(&self.pool.state).active_permits -= 1;
         self.pool.permit_released.notify_all();
     }

@@ -19,7 +19,7 @@ use std::{fmt, io};
 
 use serde::{Deserialize, Serialize};
 use titan_blobs::archive::relative_symlink_target;
-use titan_fs::{as_path, cache, parent_dir};
+use titan_fs::{UMASK, as_path, cache, parent_dir};
 use titan_platform::sync::lock;
 use titan_proto::files::parent_dirs;
 use titan_proto::id::{AttemptId, TaskId};
@@ -377,6 +377,10 @@ fn create_parents(source_root: &Path, dest_root: &Path, rel_path: &[u8]) -> io::
     for parent in parent_dirs(rel_path).map(as_path) {
         let mode = source_root.join(parent).metadata()?.permissions().mode();
         DirBuilder::new().recursive(true).mode(mode | 0o700).create(dest_root.join(parent))?;
+        // A reused directory has the default mode.
+        if mode & 0o077 != 0o077 & !*UMASK {
+            fs::set_permissions(dest_root.join(parent), Permissions::from_mode(mode | 0o700))?;
+        }
     }
     Ok(())
 }

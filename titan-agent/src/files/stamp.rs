@@ -17,7 +17,7 @@ pub(super) type FileTime = [i64; 2];
 /// A snapshot of the metadata that changes when a file is modified.
 ///
 /// Stamps are stored on disk with cached task directories, in a format that depends on the order of the fields.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub(crate) struct MetadataStamp {
     pub(super) inode: u64,
     pub(super) size_bytes: u64,

@@ -12,11 +12,12 @@
 //! - The file system does not update timestamps for writes through `mmap`.
 //! - The file was copied in the same clock tick in which the task started.
 
+mod copies;
 mod scan;
 mod watched_listing;
 mod worker_files;
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::fs::{self, DirBuilder, File, Metadata, Permissions};
 use std::io;
 use std::os::unix::ffi::OsStrExt;
@@ -27,13 +28,13 @@ use std::thread;
 use std::time::Duration;
 
 use titan_blobs::archive::join_path;
-use titan_blobs::parallel::map_chunks;
 use titan_fs::{UMASK, as_path, cache};
 use titan_platform::timestamps;
 use titan_proto::command::CHECKPOINT_ARCHIVE_PATH;
 use titan_proto::files::{ContentSource, FileEntry, FileEntryKind, parent_dirs};
 
 use super::materialize::{self, MaterializeError};
+use super::spare_copies::{ContentKey, SpareCopies};
 use super::stamp::{FileTime, MetadataStamp, hash_path, stamp_of};
 use super::start_marker;
 pub(crate) use scan::WorkspaceChanges;
@@ -61,6 +62,11 @@ pub(crate) struct TaskWorkspace {
     pub(super) shared_stamps: Vec<Option<MetadataStamp>>,
     /// The inputs that are specific to the current task, and its implied directories, by path.
     task_inputs: HashMap<Vec<u8>, (FileEntry, MetadataStamp)>,
+    pub(crate) spares: Arc<SpareCopies>,
+    /// The content of each task input whose copy can become a spare one, by path.
+    content_keys: HashMap<Vec<u8>, ContentKey>,
+    /// The inputs that were copied for the current task although another task has read them, with the time that took.
+    repeated_copies: Vec<(Vec<u8>, Duration)>,
     /// The copies of the previous task's inputs that the next task of a persistent worker can use, by path.
     reusable_inputs: HashMap<Vec<u8>, (FileEntry, MetadataStamp)>,
     /// The files that belong to a persistent worker instead of its current task, by path.
@@ -81,7 +87,7 @@ impl TaskWorkspace {
         Ok(Self::from_parts(path, Arc::default(), Vec::new()))
     }
 
-    pub(super) fn from_parts(
+    pub(crate) fn from_parts(
         path: PathBuf,
         shared_inputs: Arc<Vec<FileEntry>>,
         shared_stamps: Vec<Option<MetadataStamp>>,
@@ -91,6 +97,9 @@ impl TaskWorkspace {
             shared_inputs,
             shared_stamps,
             task_inputs: HashMap::new(),
+            spares: Arc::default(),
+            content_keys: HashMap::new(),
+            repeated_copies: Vec::new(),
             reusable_inputs: HashMap::new(),
             worker_files: HashMap::new(),
             inherited_caches: Vec::new(),
@@ -109,11 +118,18 @@ impl TaskWorkspace {
         !self.shared_inputs.is_empty() || !self.task_inputs.is_empty()
     }
 
+    /// Returns true if the directory has had a file that its task did not write: an input, or a persistent worker's.
+    pub(crate) fn has_files_of_others(&self) -> bool {
+        let has_input_file = self.task_inputs.values().any(|(input, _)| input.kind != FileEntryKind::Directory);
+        has_input_file || !self.shared_inputs.is_empty() || !self.worker_files.is_empty()
+    }
+
     /// Updates the directory to contain exactly these shared inputs. Copies only the inputs that are missing or
-    /// different.
+    /// different, and that none of the `task_inputs` would replace.
     pub(crate) fn sync_shared_inputs(
         &mut self,
         shared_inputs: &Arc<Vec<FileEntry>>,
+        task_inputs: &[FileEntry],
         store_dirs: &[PathBuf],
     ) -> Result<(), MaterializeError> {
         if !Arc::ptr_eq(&self.shared_inputs, shared_inputs) {
@@ -122,6 +138,8 @@ impl TaskWorkspace {
         let mut touched_dirs = BTreeSet::new();
         let mut last_parent = &b""[..];
         let mut file_indices = Vec::new();
+        let own_files = task_inputs.iter().filter(|input| input.kind != FileEntryKind::Directory);
+        let replaced_paths: HashSet<&[u8]> = own_files.map(|input| &input.path[..]).collect();
         for (index, entry) in shared_inputs.iter().enumerate() {
             if self.shared_stamps[index].is_some() || self.must_stay(entry) {
                 continue;
@@ -131,6 +149,7 @@ impl TaskWorkspace {
                 self.create_writable_dir(parent, &mut touched_dirs).map_err(MaterializeError::io_at(&entry.path))?;
             }
             match entry.kind {
+                FileEntryKind::File { .. } if replaced_paths.contains(&entry.path[..]) => {}
                 FileEntryKind::File { .. } => file_indices.push(index),
                 _ => {
                     self.shared_stamps[index] =
@@ -139,23 +158,8 @@ impl TaskWorkspace {
             }
             touched_dirs.extend((entry.kind == FileEntryKind::Directory).then_some(index));
         }
-        for (index, stamp) in file_indices.iter().zip(self.copy_files(&file_indices, store_dirs)?) {
-            self.shared_stamps[*index] = Some(stamp);
-        }
+        self.copy_shared_files(&file_indices, store_dirs)?;
         self.restore_touched_dirs(touched_dirs)
-    }
-
-    /// Copies the shared inputs at `indices`, in parallel if there are many. Returns their stamps.
-    fn copy_files(&self, indices: &[usize], store_dirs: &[PathBuf]) -> Result<Vec<MetadataStamp>, MaterializeError> {
-        let copy = |chunk: &[usize]| -> Result<Vec<MetadataStamp>, MaterializeError> {
-            chunk
-                .iter()
-                .map(|index| {
-                    Ok(stamp_of(&materialize::create_entry(&self.path, &self.shared_inputs[*index], store_dirs)?))
-                })
-                .collect()
-        };
-        Ok(map_chunks(indices, indices.len(), copy).into_iter().collect::<Result<Vec<_>, _>>()?.concat())
     }
 
     /// Restores the modes and modification times of shared directories. Call this after populating them, because they
@@ -238,7 +242,7 @@ impl TaskWorkspace {
             if self.must_stay(&entry) {
                 continue;
             }
-            let metadata = materialize::create_entry(&self.path, &entry, store_dirs)?;
+            let metadata = self.place_task_input(&entry, store_dirs)?;
             // Skip a directory entry whose path already exists as a symlink to another directory.
             if entry.kind != FileEntryKind::Directory || metadata.is_dir() {
                 self.record_task_input(entry, stamp_of(&metadata));

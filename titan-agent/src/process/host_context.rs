@@ -1,6 +1,7 @@
 //! State that all command attempts on a host share: directories, resources and service endpoints.
 
 use std::collections::BTreeSet;
+use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockWriteGuard};
 use std::time::{Duration, Instant};
@@ -8,7 +9,7 @@ use std::time::{Duration, Instant};
 use titan_platform::fd_limit;
 use titan_platform::sync::lock;
 use titan_proto::command::EPHEMERAL_HOST_ENV;
-use titan_proto::message::{MAX_REASON_CHARS, SessionConfig, ToManager};
+use titan_proto::message::{MAX_REASON_CHARS, ManagerDirs, SessionConfig, ToManager};
 
 use super::disk_space::DiskSpaceGuard;
 use super::resources::ResourceAllocator;
@@ -17,6 +18,7 @@ use crate::attempt_events::{AttemptEvent, AttemptReporter};
 use crate::files::output_cache::OutputCache;
 use crate::files::pool::WorkspacePool;
 use crate::files::project_cache;
+use crate::files::read_only::SharedCopies;
 use crate::files::retained::RetainedFileStore;
 use crate::gpu::GpuAllocator;
 use crate::scratch::ScratchDirs;
@@ -43,6 +45,9 @@ pub(crate) struct HostContext {
     pub(crate) services: Arc<EndpointRegistry>,
     /// Task directories that later attempts can reuse.
     pub(super) workspace_pool: Arc<WorkspacePool>,
+    pub(super) shared_copies: SharedCopies,
+    /// Set if the agent runs on the manager's machine.
+    pub(super) manager_dirs: Option<ManagerDirs>,
     /// Stores the files that tasks wrote but the manager did not download.
     pub(crate) retained_store: RetainedFileStore,
     /// Whether the retained files are deleted with this host, as in a pod.
@@ -77,6 +82,7 @@ impl HostContext {
             max_cache_bytes: max_host_cache_bytes,
             retention_key,
             remaining_time_ms,
+            manager_dirs,
             ..
         } = config;
         fd_limit::raise_for_tasks(slots.into(), FDS_PER_ATTEMPT);
@@ -87,6 +93,8 @@ impl HostContext {
         Self {
             batch_id,
             name: host,
+            shared_copies: SharedCopies::default(),
+            manager_dirs,
             workspace_pool: Arc::clone(&scratch.evictor.workspace_pool),
             retained_store: RetainedFileStore::new(retention_key, Arc::clone(&scratch.evictor)),
             is_ephemeral: std::env::var_os(EPHEMERAL_HOST_ENV).is_some(),
@@ -103,6 +111,10 @@ impl HostContext {
             shutdown_lock: RwLock::default(),
             sent_warnings: Mutex::default(),
         }
+    }
+
+    pub(super) fn project_dir(&self) -> Option<&Path> {
+        self.manager_dirs.as_ref().map(|dirs| titan_fs::as_path(&dirs.project))
     }
 
     pub(crate) fn gpus(&self) -> &Arc<GpuAllocator> {

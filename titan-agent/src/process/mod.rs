@@ -37,6 +37,7 @@ mod leftovers;
 mod memory;
 mod oom;
 mod outcome;
+mod output_content;
 mod output_files;
 mod output_sink;
 mod path_search;

@@ -11,13 +11,14 @@ use std::io;
 use titan_blobs::archive;
 use titan_blobs::database::{database_of_log, is_database};
 use titan_fs::{as_path, cache};
-use titan_proto::capture::CaptureChannel;
+use titan_proto::capture::{CONTENT_RECORD_BYTES, CaptureChannel};
 use titan_proto::command::CommandTask;
 use titan_proto::files::{
     CACHE_REQUEST_PATH, ContentSource, FileEntry, FileEntryKind, OutputPattern, is_in_git_dir, outside, parent_dirs,
 };
 
 use super::attempt::CommandAttempt;
+use super::output_content::{ContentSender, OpenOutput};
 use super::task_dir::TaskDirectory;
 use super::tree::TaskProcessTree;
 use crate::attempt_events::AttemptEvent;
@@ -51,6 +52,7 @@ pub(super) fn send(
     if outputs.is_empty() {
         return Ok(());
     }
+    attempt.sink.hold();
     let (workspace, changes, open_paths) = task_dir.scan_changes();
     let sends_all_changes = runs_in_project_copy && *outputs == [OutputPattern::everything()];
     let OutputPaths { paths: output_paths, skipped: skip_warnings } = if sends_all_changes {
@@ -96,7 +98,11 @@ pub(super) fn send(
     sendable_caches.retain(|cache_root, _| !outside::is_mirrored(cache_root));
 
     let mut restricted_parents = find_restricted_parents(attempt, workspace, output_paths.iter());
-    let mut was_stopped = false;
+    let on_progress = || {
+        attempt.reporter.report(AttemptEvent::Progress, true);
+        !is_stop_requested()
+    };
+    let mut contents = ContentSender::new(&attempt.host, attempt.id, attempt.job.spec.caches_outputs, &on_progress);
     let mut sent_paths = BTreeSet::new();
     // The file that is being packed, until its content starts.
     let next_file: Cell<Option<&FileChange>> = Cell::new(None);
@@ -108,11 +114,11 @@ pub(super) fn send(
                 offset: attempt.sink.length_and_crc().0,
                 path: change.path.clone(),
                 size_bytes: change.size_bytes,
-                record_bytes: archive::CONTENT_RECORD_BYTES as u32,
+                record_bytes: CONTENT_RECORD_BYTES as u32,
             };
             attempt.reporter.report(AttemptEvent::OutputFile(extent), true);
         }
-        attempt.sink.write_record_blocking(channel, bytes, is_stop_requested).inspect_err(|_| was_stopped = true)
+        attempt.sink.write_record_blocking(channel, bytes, is_stop_requested)
     };
     let is_output = |relative_path: &[u8]| {
         if sends_all_changes {
@@ -168,14 +174,18 @@ pub(super) fn send(
                     None
                 };
                 // A file that a persistent worker has open stays in place, so a stored result cannot refer to it.
-                next_file.set(
-                    change.filter(|change| {
-                        change.size_bytes >= MIN_REFERENCED_BYTES && !open_paths.contains(&change.path)
-                    }),
-                );
-                archive::pack_entry(&workspace.path, relative_path, content, original_input, &mut write_record)?;
+                let leaving_file = change.filter(|change| !open_paths.contains(&change.path));
+                next_file.set(leaving_file.filter(|change| change.size_bytes >= MIN_REFERENCED_BYTES));
+                let (task_dir, rel_path) = (&workspace.path, change.map_or(relative_path, |change| &change.path));
+                let file = archive::pack_metadata(task_dir, relative_path, content, original_input, &mut write_record)?;
+                if let Some((file, size_bytes)) = file {
+                    let is_leaving = leaving_file.is_some();
+                    contents
+                        .send(&mut OpenOutput { task_dir, rel_path, file, size_bytes, is_leaving }, &mut write_record)
+                        .map_err(|error| archive::error_with_path(relative_path, &error))?;
+                }
                 next_file.set(None);
-                sent_paths.insert(change.map_or(relative_path, |change| &change.path).clone());
+                sent_paths.insert(rel_path.clone());
             }
         }
         sendable_caches.iter().try_for_each(|(cache_root, cache_changes)| {
@@ -183,16 +193,20 @@ pub(super) fn send(
         })
     };
     pack_outputs().map_err(|error| {
-        if was_stopped { SendOutputsError::Stopped } else { SendOutputsError::Failed(error.into()) }
+        if error.kind() == io::ErrorKind::Interrupted {
+            SendOutputsError::Stopped
+        } else {
+            SendOutputsError::Failed(error.into())
+        }
     })?;
     if attempt.job.spec.caches_outputs {
         let cache_paths = sendable_caches.values().flat_map(BuildCacheChanges::written_paths);
-        for relative_path in sent_paths.iter().chain(cache_paths).take_while(|_| !is_stop_requested()) {
+        for relative_path in cache_paths.take_while(|_| !is_stop_requested()) {
             // If this fails, the manager uploads the file like any other input.
-            let _ = attempt.host.output_cache.insert(&workspace.path.join(as_path(relative_path)));
+            let _ = attempt.host.output_cache.insert_copy(&workspace.path.join(as_path(relative_path)));
         }
     }
-    task_dir.sent_paths = sent_paths;
+    (task_dir.sent_paths, task_dir.linked_paths) = (sent_paths, contents.linked_paths);
     if let Some(path) = withheld_output {
         attempt.warn(format!(
             "{} is neither downloaded nor passed on, because a persistent worker wrote or opened it at its start; \

@@ -28,6 +28,8 @@ const SPILL_DELAY: Duration = Duration::from_millis(5);
 const SLOW_MANAGER_PERIOD: Duration = Duration::from_millis(200);
 /// Interval at which a blocked [`OutputSink`] checks whether it should abort.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// Maximum amount of output that waits for its attempt's outcome.
+const MAX_HELD_BYTES: usize = 16 << 10;
 /// Maximum size of a chunk. A chunk of this size plus its record header fits in a pipe buffer.
 pub(crate) const MAX_CHUNK_BYTES: usize = MAX_RECORD_BYTES - HEADER_BYTES;
 
@@ -110,6 +112,8 @@ pub(crate) struct OutputSink {
     overflow_records: VecDeque<Vec<u8>>,
     /// Until this time, the manager is assumed to be slow and output spills without a delay.
     slow_until: Option<Instant>,
+    /// The records that wait for [`Self::release_held`]. `None` while records are forwarded at once.
+    held: Option<Vec<u8>>,
 }
 
 impl OutputSink {
@@ -126,6 +130,7 @@ impl OutputSink {
             spill_file: SpillFile::new(scratch),
             overflow_records: VecDeque::new(),
             slow_until: None,
+            held: None,
         }
     }
 
@@ -233,7 +238,23 @@ impl OutputSink {
         }
     }
 
-    fn forward(&self, data: Vec<u8>) {
+    /// Delays the next few records, so that a small result arrives in one piece with its outcome. The manager then needs
+    /// no file for the incomplete result.
+    pub(crate) fn hold(&mut self) {
+        self.held.get_or_insert_default();
+    }
+
+    pub(crate) fn release_held(&mut self) {
+        if let Some(held) = self.held.take().filter(|held| !held.is_empty()) {
+            self.forward(held);
+        }
+    }
+
+    fn forward(&mut self, data: Vec<u8>) {
+        if let Some(held) = self.held.as_mut().filter(|held| held.len() + data.len() <= MAX_HELD_BYTES) {
+            return held.extend(data);
+        }
+        self.release_held();
         self.budget.add_queued_bytes(data.len());
         (self.send_data)(data);
     }

@@ -59,6 +59,7 @@ pub(super) fn run_attempt(attempt: &mut CommandAttempt, workers: &Arc<WorkerPool
     let Some(stop_pipe) = attempt.stop_handle.open_pipe()? else { return Ok(AttemptCompletion::Cancelled) };
     let result = run_with_stop_pipe(attempt, workers, &stop_pipe);
     attempt.stop_handle.close_pipe();
+    attempt.sink.release_held();
     result
 }
 
@@ -344,7 +345,9 @@ impl RunningCommand {
         };
         if are_pipes_drained && let Some(task_dir) = task_dir {
             let is_stopped = || is_stop_requested(stop_pipe);
-            if has_succeeded {
+            if has_succeeded && let Err(error) = task_dir.check_read_only_inputs(&attempt.command.outputs) {
+                termination = Some(TerminationReason::IoFailed(error.into()));
+            } else if has_succeeded {
                 match output_files::send(attempt, task_dir, &is_stopped) {
                     Ok(()) => {}
                     Err(SendOutputsError::Failed(error)) => {
@@ -358,6 +361,7 @@ impl RunningCommand {
                 task_dir.has_sent_only_failure_outputs = !has_succeeded && !attempt.sink.has_lost_data();
             }
         }
+        attempt.inputs.read_only.finish_reading();
         let has_failed_by_itself = match &termination {
             None => !has_succeeded,
             Some(termination) => matches!(termination, TerminationReason::IoFailed(_)),

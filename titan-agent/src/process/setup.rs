@@ -29,6 +29,7 @@ use crate::files::materialize::MaterializeError;
 use crate::files::pool::total_bytes;
 use crate::files::workspace::TaskWorkspace;
 use crate::poll::wait_readable;
+use crate::scratch::ScratchNeeds;
 
 /// Maximum run time of a setup script.
 const SETUP_TIMEOUT: Duration = Duration::from_secs(600);
@@ -185,11 +186,9 @@ fn copy_inputs(attempt: &CommandAttempt) -> Result<PathBuf, AttemptOutcome> {
     let host = &attempt.host;
     let inputs = &attempt.inputs;
     let input_bytes = inputs.shared_inputs.as_ref().map_or(0, |shared_inputs| total_bytes(shared_inputs));
-    let parent = host.scratch.ensure_dir_for_task(
-        attempt.job.spec.project.is_some(),
-        input_bytes,
-        host.retained_store.batch_key,
-    );
+    let needs =
+        ScratchNeeds { keeps_copies: attempt.job.spec.project.is_some(), input_bytes, output_destination: None };
+    let parent = host.scratch.ensure_dir_for_task(&needs, host.retained_store.batch_key);
     let create_result =
         parent.and_then(|parent| TaskWorkspace::create(parent.join(format!("setup-files-{}", attempt.id))));
     // The error concerns the directory itself, so its relative path is empty.
@@ -197,7 +196,7 @@ fn copy_inputs(attempt: &CommandAttempt) -> Result<PathBuf, AttemptOutcome> {
     let Some(shared_inputs) = &inputs.shared_inputs else { return Ok(workspace.path) };
     let evictor = &host.scratch.evictor;
     let mut mark = evictor.mark();
-    while let Err(error) = workspace.sync_shared_inputs(shared_inputs, &inputs.store_dirs) {
+    while let Err(error) = workspace.sync_shared_inputs(shared_inputs, &[], &inputs.store_dirs) {
         if !error.is_disk_full() || !evictor.evict_for_write(&workspace.path, total_bytes(shared_inputs), &mut mark) {
             cache::force_remove(&workspace.path);
             return Err(error.into_outcome(&host.name));

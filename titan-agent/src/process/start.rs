@@ -21,7 +21,7 @@ use super::resources::ResourceGrant;
 use super::spawn::CommandStartError;
 use super::stdin_chunk::ChunkWriter;
 use super::stop::is_stop_requested;
-use super::task_dir::TaskDirectory;
+use super::task_dir::{TaskDirectory, link_read_only_inputs};
 use super::task_process::TaskProcess;
 use super::tree::TaskProcessTree;
 use super::worker::idle::IdleWorker;
@@ -56,6 +56,7 @@ pub(super) fn start_command(
 ) -> Result<RunningCommand, CommandStartError> {
     let mut working_dir = command::resolve_working_dir(attempt)?;
     let mut environment = attempt.task_environment(setup::base_environment(attempt, stop_pipe)?)?;
+    link_read_only_inputs(attempt)?;
     let settings = attempt.is_persistent().then(|| WorkerSettings::new(attempt, &environment, working_dir.as_deref()));
     let mut idle_worker = None;
     let resources = attempt.wait_for_resources(|| {

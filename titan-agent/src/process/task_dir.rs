@@ -5,8 +5,9 @@
 //! so that the inputs that a job's tasks share need not be copied for every task. The *host cache* is a directory that
 //! outlives the batch.
 //!
-//! A persistent worker keeps its directory for many attempts. [`reuse`] has the steps between them.
+//! [`populate`] adds the inputs. A persistent worker keeps its directory for many attempts. [`reuse`] has the steps between them.
 
+mod populate;
 mod reuse;
 
 use std::collections::BTreeSet;
@@ -14,26 +15,31 @@ use std::fs;
 use std::io::{self, PipeReader};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, PoisonError};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use titan_fs::{as_path, cache};
 use titan_proto::command::ProjectId;
-use titan_proto::files::{FileEntry, FileEntryKind, OutputPattern, is_safe_symlink, parent_dirs};
+use titan_proto::files::{FileEntry, OutputPattern, outside, parent_dirs};
 use titan_proto::message::{AttemptOutcome, RetainedFiles, ToManager};
 
 use super::attempt::CommandAttempt;
-use super::checkpoint;
 use super::host_context::HostContext;
 use super::stop::is_stop_requested;
 use crate::attempt_events::{AttemptEvent, AttemptReporter};
 use crate::files::changes::{ChangeRole, FileChange};
+use crate::files::collect::OutputError;
 use crate::files::materialize::MaterializeError;
 use crate::files::pool::{WorkspacePermit, WorkspaceRequest, total_bytes};
+use crate::files::read_only::ReadOnlyInputs;
 use crate::files::retained::{AttemptKey, Retention, move_files, summarize};
 use crate::files::start_marker::changes_since;
 use crate::files::workspace::{OpenPaths, TaskWorkspace, WorkspaceChanges};
-use crate::files::{StagedInputs, project_cache};
-use crate::scratch;
+use crate::scratch::{self, ScratchNeeds};
+pub(super) use populate::link_read_only_inputs;
+use populate::{create_workspace, has_input_files, take_cached_workspace};
+
+/// The manager learns of the copies of a task's inputs if they take this long, and could have been shared.
+const MIN_REPORTED_COPY_TIME: Duration = Duration::from_millis(50);
 
 /// A task directory that is in use by an attempt. The owner must call [`TaskDirectory::release`] when it is done.
 pub(super) struct TaskDirectory {
@@ -47,6 +53,8 @@ pub(super) struct TaskDirectory {
     project: Option<ProjectId>,
     shared_inputs: Option<Arc<Vec<FileEntry>>>,
     task_inputs: Arc<Vec<FileEntry>>,
+    /// Keeps the targets of the symlinks among `task_inputs` in place.
+    read_only: Arc<ReadOnlyInputs>,
     is_pooled: bool,
     /// The pool's permission to use a workspace. An idle worker has none, so that no attempt waits for it.
     permit: Option<WorkspacePermit>,
@@ -62,6 +70,8 @@ pub(super) struct TaskDirectory {
     has_incomplete_inputs: bool,
     /// Paths of the outputs that were sent to the manager.
     pub(super) sent_paths: BTreeSet<Vec<u8>>,
+    /// Those of `sent_paths` that the manager's spool has a link to, so that the agent need not keep them.
+    pub(super) linked_paths: BTreeSet<Vec<u8>>,
     /// Whether the attempt has failed before it sent any output, so that the manager can store its `failure_outputs`.
     pub(super) has_sent_only_failure_outputs: bool,
     /// How long to retain what a completed attempt has not sent.
@@ -102,17 +112,19 @@ impl TaskDirectory {
         let shared_input_bytes = inputs.shared_inputs.as_ref().map_or(0, |shared_inputs| total_bytes(shared_inputs));
         let task_input_bytes = total_bytes(&inputs.task_inputs);
         let input_bytes = shared_input_bytes + task_input_bytes;
-        let scratch_dir = host.scratch.ensure_dir_for_task(
-            inputs.shared_inputs.is_some(),
+        let needs = ScratchNeeds {
+            keeps_copies: inputs.shared_inputs.is_some() || task_input_bytes >= scratch::MIN_LARGE_INPUT_BYTES,
             input_bytes,
-            host.retained_store.batch_key,
-        );
+            output_destination: if attempt.command.outputs.is_empty() { None } else { host.project_dir() },
+        };
+        let scratch_dir = host.scratch.ensure_dir_for_task(&needs, host.retained_store.batch_key);
         // Errors that concern the directory as a whole have an empty relative path.
         let scratch_dir = scratch_dir.map_err(|error| MaterializeError::io_at(b"")(error).into_outcome(&host.name))?;
+        let spare_bytes = host.workspace_pool.spares.available_bytes(&inputs.task_inputs);
         let mut request = WorkspaceRequest {
             shared_inputs: inputs.shared_inputs.as_ref(),
             shared_input_bytes,
-            task_input_bytes,
+            task_input_bytes: task_input_bytes.saturating_sub(spare_bytes),
             project: job.project,
             parent_dir: scratch_dir,
             was_disk_full: false,
@@ -147,7 +159,7 @@ impl TaskDirectory {
                     .ok_or(AttemptOutcome::Cancelled)?,
                 (false, _) => (None, None),
             };
-            let copy_bytes = if idle_workspace.is_some() { request.task_input_bytes } else { input_bytes };
+            let copy_bytes = request.task_input_bytes + if idle_workspace.is_some() { 0 } else { shared_input_bytes };
             evictor.keep_headroom(copy_bytes);
             let mut mark = evictor.mark();
             match create_workspace(attempt, scratch_dir, idle_workspace) {
@@ -164,6 +176,7 @@ impl TaskDirectory {
                         project: job.project,
                         shared_inputs: inputs.shared_inputs.clone(),
                         task_inputs: Arc::clone(&inputs.task_inputs),
+                        read_only: Arc::clone(&inputs.read_only),
                         is_pooled,
                         permit,
                         changes: None,
@@ -172,6 +185,7 @@ impl TaskDirectory {
                         cleaned_at: Instant::now(),
                         has_incomplete_inputs: false,
                         sent_paths: BTreeSet::new(),
+                        linked_paths: BTreeSet::new(),
                         has_sent_only_failure_outputs: false,
                         completed_retention: completed_retention(attempt),
                         unsent_worker_file: None,
@@ -207,6 +221,19 @@ impl TaskDirectory {
         (&self.workspace, changes, &self.open_paths)
     }
 
+    /// Replaces the symlinks to read-only inputs among the `outputs`, and fails if such an input has changed while the
+    /// task ran. The task must have finished.
+    pub(super) fn check_read_only_inputs(&mut self, outputs: &[OutputPattern]) -> Result<(), OutputError> {
+        if self.read_only.is_empty() {
+            return Ok(());
+        }
+        let changes = self.changes.get_or_insert_with(|| self.workspace.scan());
+        let outputs = changes.writes.iter_mut().filter(|file| outputs.iter().any(|output| output.covers(&file.path)));
+        self.read_only.resolve_copied_symlinks(&self.workspace.path, outputs)?;
+        let Some((path, violation)) = self.read_only.find_changed(&changes.invalidated_inputs) else { return Ok(()) };
+        Err(OutputError::ChangedReadOnlyInput { path: as_path(&outside::to_local_path(path)).to_owned(), violation })
+    }
+
     /// Removes the directory or returns it to the pool, after moving the files to retain into the host cache. Fails if
     /// the only results of a completed attempt are lost.
     pub(super) fn release(self, unsent: UnsentFiles) -> io::Result<()> {
@@ -225,7 +252,11 @@ impl TaskDirectory {
             return Ok(());
         }
         let _shutdown_guard = host.shutdown_lock.read().unwrap_or_else(PoisonError::into_inner);
+        if self.become_sent_dir() && host.scratch.recycle_parent(private_parent) {
+            return Ok(());
+        }
         let (changes, result) = self.save_files(DirectoryUser::Exited, unsent, on_retained);
+        self.workspace.spare_task_inputs(&changes, &self.scratch_dir);
         // Rename the directory, so that the cleanup after an agent crash does not mistake its contents for an
         // unfinished task's files.
         let is_renamed =
@@ -234,15 +265,40 @@ impl TaskDirectory {
             cache::force_remove(private_parent);
         }
         // The start marker is a file with which crash cleanup distinguishes the task's changes from its inputs.
-        let _ = fs::remove_file(scratch::start_marker_path(&self.scratch_dir, &task_dir_path));
+        let marker_path = scratch::start_marker_path(&self.scratch_dir, &task_dir_path);
+        if marker_path.exists() {
+            host.scratch.spare_dirs.remove_marker(&marker_path);
+        }
         let is_reusable = self.is_pooled && is_renamed && self.shared_inputs.is_some();
         if is_reusable && self.workspace.reset(&changes) {
             let permit = self.permit.unwrap_or_else(|| host.workspace_pool.acquire_without_waiting());
             permit.release_workspace(self.project, self.workspace);
+        } else if is_renamed {
+            host.scratch.spare_dirs.remove_tree(self.path());
         } else {
             cache::force_remove(self.path());
         }
         result
+    }
+
+    /// Renames a directory that has only sent outputs, which is faster than moving those out. Returns whether it has.
+    fn become_sent_dir(&mut self) -> bool {
+        let Some(changes) = &self.changes else { return false };
+        // An entry without a size may be a symlink, whose target would have to be adjusted.
+        let is_sent_file = |change: &FileChange| change.size_bytes > 0 && self.sent_paths.contains(&change.path);
+        if self.workspace.has_files_of_others()
+            || self.sent_paths.is_empty()
+            || !self.linked_paths.is_empty()
+            || !changes.writes.iter().all(|change| change.is_dir || is_sent_file(change))
+        {
+            return false;
+        }
+        let sent_dir = self.host.scratch.register_sent_dir(&self.scratch_dir, self.attempt_key);
+        let is_renamed = fs::rename(self.path(), sent_dir).is_ok();
+        if is_renamed {
+            self.changes = Some(WorkspaceChanges::default());
+        }
+        is_renamed
     }
 
     /// Moves the files that the attempt wrote out of the directory, and passes a summary of the retained ones to
@@ -260,10 +316,15 @@ impl TaskDirectory {
             self.workspace.update_worker_files(self.attempt_key, &mut changes, open_paths, &sent_paths);
         let (sent_changes, unsent_changes): (Vec<FileChange>, Vec<FileChange>) =
             std::mem::take(&mut changes.writes).into_iter().partition(|change| sent_paths.contains(&change.path));
-        if sent_changes.iter().any(|change| !change.is_dir) {
-            // Preserve the sent outputs: they may be the only copies until the manager acknowledges the outcome.
-            let files = sent_changes.iter().filter(|change| !change.is_dir).map(|change| &change.path[..]);
+        self.report_avoidable_copies(&changes);
+        // Preserve the sent outputs: they may be the only copies until the manager acknowledges the outcome.
+        let linked_paths = std::mem::take(&mut self.linked_paths);
+        let is_only_copy = |change: &&FileChange| !change.is_dir && !linked_paths.contains(&change.path);
+        let files = sent_changes.iter().filter(is_only_copy).map(|change| &change.path[..]);
+        if files.clone().next().is_some() {
             let sent_dir = self.host.scratch.register_sent_dir(&self.scratch_dir, self.attempt_key);
+            // `move_files` creates any directory that is missing.
+            let _ = self.host.scratch.spare_dirs.create_tree(&sent_dir, files.clone().flat_map(parent_dirs));
             let _ = move_files(self.path(), &sent_dir, files, &self.host.scratch.evictor);
         }
         let retention = match (unsent, self.completed_retention) {
@@ -304,6 +365,16 @@ impl TaskDirectory {
             on_retained(self, retained_files);
         }
         (changes, result)
+    }
+
+    fn report_avoidable_copies(&mut self, changes: &WorkspaceChanges) {
+        if let Some((path, copy_time)) = self.workspace.take_avoidable_copies(changes)
+            && copy_time >= MIN_REPORTED_COPY_TIME
+        {
+            let path = String::from_utf8_lossy(&outside::to_local_path(&path)).into_owned();
+            let notice = ToManager::InputCopied { path, copy_time_ms: copy_time.as_millis() as u64 };
+            self.reporter.report(AttemptEvent::Notice(notice), true);
+        }
     }
 
     fn report_retained_files(&self, retained_files: RetainedFiles) {
@@ -355,98 +426,4 @@ fn completed_retention(attempt: &CommandAttempt) -> Retention {
     } else {
         Retention::Permanent
     }
-}
-
-/// Returns false if the inputs consist only of empty directories. In that case, every file in the task directory was
-/// written by the task.
-fn has_input_files(inputs: &StagedInputs) -> bool {
-    inputs.shared_inputs.is_some() || inputs.task_inputs.iter().any(|input| input.kind != FileEntryKind::Directory)
-}
-
-/// Takes a copy of the user's project from the host cache, if an earlier batch left one there.
-fn take_cached_workspace(attempt: &CommandAttempt, scratch_dir: &Path) -> Option<TaskWorkspace> {
-    project_cache::take(attempt.job.spec.project?, &scratch_dir.join(format!("cached-{}", attempt.id)))
-}
-
-/// Creates and populates the task directory, inside a parent directory that no other task shares. Reuses
-/// `idle_workspace` if there is one.
-fn create_workspace(
-    attempt: &CommandAttempt,
-    scratch_dir: &Path,
-    idle_workspace: Option<TaskWorkspace>,
-) -> Result<TaskWorkspace, MaterializeError> {
-    let path =
-        attempt.host.scratch.allocate_task_path(scratch_dir, attempt.key()).map_err(MaterializeError::io_at(b""))?;
-    populate_workspace(attempt, scratch_dir, path.clone(), idle_workspace).inspect_err(|_| {
-        if let Some(parent) = path.parent() {
-            cache::force_remove(parent);
-        }
-    })
-}
-
-fn populate_workspace(
-    attempt: &CommandAttempt,
-    scratch_dir: &Path,
-    path: PathBuf,
-    idle_workspace: Option<TaskWorkspace>,
-) -> Result<TaskWorkspace, MaterializeError> {
-    let inputs = &attempt.inputs;
-    let to_dir_error = MaterializeError::io_at(b"");
-    if !has_input_files(inputs) {
-        let mut workspace = TaskWorkspace::create(path).map_err(to_dir_error)?;
-        return workspace.add_task_inputs(&inputs.task_inputs, &required_dirs(attempt), &[]).map(|()| workspace);
-    }
-    let mut workspace = match idle_workspace {
-        Some(idle_workspace) => idle_workspace,
-        None => TaskWorkspace::create(scratch_dir.join(format!("new-{}", attempt.id))).map_err(&to_dir_error)?,
-    };
-    let result = add_inputs(attempt, &mut workspace, &scratch::start_marker_path(scratch_dir, &path));
-    let result = result.and_then(|()| require_link_targets(attempt, &workspace.path));
-    match result.and_then(|()| workspace.rename(path).map_err(to_dir_error)) {
-        Ok(()) => Ok(workspace),
-        Err(error) => {
-            cache::force_remove(&workspace.path);
-            Err(error)
-        }
-    }
-}
-
-/// Fails if a shared symlink leads to a file outside the task directory that the user's machine has, and this host lacks.
-fn require_link_targets(attempt: &CommandAttempt, task_dir: &Path) -> Result<(), MaterializeError> {
-    for FileEntry { path, kind, .. } in attempt.inputs.shared_inputs.iter().flat_map(|inputs| inputs.iter()) {
-        let FileEntryKind::Symlink { target } = kind else { continue };
-        if is_safe_symlink(path, target) || attempt.command.dangling_links.binary_search(path).is_ok() {
-            continue;
-        }
-        // One of the task's own inputs may have replaced the symlink.
-        let link = task_dir.join(as_path(path));
-        if link.read_link().is_ok_and(|current| current == as_path(target)) && !link.exists() {
-            let is_synced = attempt.job.spec.project.is_some();
-            return Err(MaterializeError::MissingTarget { path: path.clone(), target: target.clone(), is_synced });
-        }
-    }
-    Ok(())
-}
-
-/// Returns the directories that must exist for the attempt's outputs and its checkpoint.
-fn required_dirs(attempt: &CommandAttempt) -> Vec<Vec<u8>> {
-    let checkpoint_dir = attempt.command.checkpoint.as_ref().and_then(|config| parent_dirs(&config.path).next_back());
-    attempt.command.outputs.iter().map(OutputPattern::base_dir).chain(checkpoint_dir.map(<[u8]>::to_vec)).collect()
-}
-
-/// Adds the attempt's inputs and its checkpoint to a workspace, and starts to track changes.
-fn add_inputs(
-    attempt: &CommandAttempt,
-    workspace: &mut TaskWorkspace,
-    marker_path: &Path,
-) -> Result<(), MaterializeError> {
-    let inputs = &attempt.inputs;
-    if let Some(shared_inputs) = &inputs.shared_inputs {
-        workspace.sync_shared_inputs(shared_inputs, &inputs.store_dirs)?;
-    }
-    workspace.add_task_inputs(&inputs.task_inputs, &required_dirs(attempt), &inputs.store_dirs)?;
-    if let Some(config) = &attempt.command.checkpoint {
-        checkpoint::restore(&workspace.path, config)?;
-    }
-    workspace.start_tracking(marker_path).map_err(MaterializeError::io_at(b""))
 }

@@ -352,6 +352,7 @@ impl AgentServer {
                 self.streams.send_output(&mut self.session, attempt, bytes);
             }
             AttemptEvent::Notice(message) => return self.drive_agent(AgentEvent::Notice { attempt, message }),
+            AttemptEvent::Progress => {}
             AttemptEvent::OutputFile(extent) => self.streams.add_output_file(attempt, extent),
             AttemptEvent::CheckpointData(bytes) => {
                 self.output_budget.subtract_queued_bytes(bytes.len());

@@ -98,6 +98,7 @@ pub(super) fn format_notification(notification: &Notification, tally: &BatchTall
         | Notification::FeedFailed { .. }
         | Notification::StrayProcesses { .. }
         | Notification::CheckpointSaved { .. }
+        | Notification::InputCopied { .. }
         | Notification::HostWarning { .. }
         | Notification::RerunExplained { .. }
         | Notification::RowsWarning { .. }

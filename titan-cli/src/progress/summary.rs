@@ -53,6 +53,7 @@ impl SummaryFormatter<'_> {
         lines.extend(self.summary.jobs().lines());
         lines.extend(self.host_lines());
         lines.extend(self.traffic_line());
+        lines.extend(self.read_only_hint());
         lines.extend(self.failure_lines());
         if self.batch.kind != BatchKind::Command && !matches!(self.mode, RunMode::Download(_)) {
             lines.push(self.phases_line());
@@ -107,6 +108,12 @@ impl SummaryFormatter<'_> {
             return None;
         }
         Some(format!("  sent {}, received {}{bottleneck_suffix}", human_size(sent_bytes), human_size(received_bytes)))
+    }
+
+    fn read_only_hint(&self) -> Option<String> {
+        let path = titan_config::text::printable(self.summary.tally.costly_input()?);
+        let declaration = if self.batch.kind == BatchKind::Command { "--read-only" } else { "read_only = true" };
+        Some(format!("  copies of {path} took much of the time; if no task changes it, declare it with {declaration}"))
     }
 
     fn headline(&self) -> String {

@@ -122,6 +122,16 @@ impl Command {
         self
     }
 
+    /// Like [`Self::input`], for files that no task changes. All tasks of a host share one copy, and local tasks read
+    /// the original. A task fails if the file changes while it runs.
+    #[must_use]
+    pub fn read_only_input(mut self, path: impl AsRef<OsStr>) -> Self {
+        let input = InputSpec::Path(self.parse_template(path.as_ref()).into());
+        self.builder.job.inputs.push(input.clone());
+        self.builder.job.read_only.paths.push(input);
+        self
+    }
+
     /// Declares an output file of each task, which is downloaded to the same path on the local machine. A task fails if
     /// it does not create the file.
     #[must_use]

@@ -6,7 +6,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
 use fs_err as fs;
-use titan_fs::{create_private_dir_all, create_private_file};
+use titan_fs::create_private_dir_all;
 use titan_manager::journal::{JournalEntry, JournalFile, RecoveredState};
 use titan_project::snapshot::InputSnapshot;
 use titan_proto::id::JobId;
@@ -105,11 +105,10 @@ pub(super) fn copy_state_for_upload(
         .filter(|(task, _)| !recovered.has_finished(*task))
         .map(|(task, attempt)| (attempt, task))
         .collect();
-    let copy_result = |attempt, mut result| {
-        io::copy(&mut result, &mut create_private_file(&results_dir.join(format!("{attempt}")))?).map(drop)
-    };
     // The spool holds the results on disk. Copy those of running attempts first, then those listed above.
     let spool = batch_spool(batch_dir);
+    let copy_result =
+        |attempt, result| spool.save_inline_form(Some(attempt), result, &results_dir.join(format!("{attempt}")));
     spool.for_each_unrecorded(
         |attempt| finished_attempts.contains(&attempt) && !uninstalled_results.contains_key(&attempt),
         copy_result,

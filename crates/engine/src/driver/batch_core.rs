@@ -52,6 +52,8 @@ pub(crate) struct BatchCore<'a> {
     /// Number of tasks whose output files the sinks are currently committing, that is, extracting to their
     /// destinations.
     pub(super) pending_output_commits: usize,
+    /// The size of the result that was accepted last, with its outputs.
+    last_result_bytes: u64,
     /// The on-disk store in which results wait for the sinks.
     spool: Spool,
     /// Holds effects back until the records that precede them are committed.
@@ -99,6 +101,7 @@ impl<'a> BatchCore<'a> {
             leader_attempts: Vec::new(),
             delivery_error: None,
             pending_output_commits: 0,
+            last_result_bytes: 0,
             spool: directory.spool(),
             durability_gate,
             appended_position,
@@ -200,6 +203,10 @@ impl<'a> BatchCore<'a> {
             }
             ManagerEffect::Reopen { task } => self.sinks.enqueue(SinkCommand::Reopen(task)),
             ManagerEffect::Record(record) => {
+                if let ManagerRecord::ResultAccepted(result) = &record {
+                    self.sinks.add_uncommitted_to_backlog(result.task, result.summary.size_bytes);
+                    self.last_result_bytes = result.summary.size_bytes;
+                }
                 let result_file = self.result_file_to_sync(&record);
                 let entry = JournalEntry::Manager { record, at_ms: at_ms.unwrap_or_else(now_ms) };
                 self.append_entry(entry, result_file);
@@ -247,6 +254,7 @@ impl<'a> BatchCore<'a> {
     /// Flushes queued work to the sinks and the journal. Returns false if the journal has failed.
     pub(super) fn flush(&mut self) -> bool {
         self.sinks.flush();
+        self.journal.set_urgency(self.manager.sync_urgency(self.last_result_bytes));
         self.journal.flush()
     }
 

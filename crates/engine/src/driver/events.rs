@@ -1,6 +1,8 @@
 //! Turns host events, new tasks, and progress of the journal and the sinks into manager events. The sinks deliver
 //! results to stdout and to files.
 
+use std::time::Duration;
+
 use std::io;
 
 use titan_config::text::truncate_chars;
@@ -162,6 +164,11 @@ impl BatchDriver<'_> {
                         }
                         (ToManager::ResultsLost { text }, Some(&mut WorkerHandle { host, .. })) => {
                             self.record_lost_results(host, &text);
+                        }
+                        (ToManager::InputCopied { path, copy_time_ms }, _) => {
+                            let path = truncate_chars(&path, MAX_REASON_CHARS);
+                            let copy_time = Duration::from_millis(copy_time_ms);
+                            self.core.observer.on_notification(&Notification::InputCopied { path, copy_time });
                         }
                         (ToManager::Checkpoint { task, .. }, _) => self.notify(&Notification::CheckpointSaved { task }),
                         (message, _) => self.handle_event_at(now, ManagerEvent::Message { worker, message }),

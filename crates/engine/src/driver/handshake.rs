@@ -2,8 +2,11 @@
 //! hello messages, and sends the goodbye message.
 
 use std::hash::{BuildHasher, RandomState};
+use std::os::unix::ffi::OsStringExt;
+use std::path::Path;
 use std::time::Duration;
 
+use super::result_writer::ContentFileSource;
 use titan_launch::deadline::LaunchDeadline;
 use titan_launch::error::install_hint;
 use titan_launch::{AgentLink, LaunchError, LaunchErrorKind};
@@ -14,7 +17,9 @@ use titan_proto::frame::FrameDecoder;
 use titan_proto::handshake::{GOODBYE, HandshakeError, HandshakeMessage, Hello, HostEnvironment, PeerRole};
 use titan_proto::hash::sha256_hex;
 use titan_proto::id::{Epoch, SessionId};
+use titan_proto::message::ManagerDirs;
 use titan_proto::message::{SessionConfig, ToAgent};
+use titan_store::journal::RecoveryScope;
 use titan_store::retained_files::retention_key;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::{Instant, timeout};
@@ -161,6 +166,13 @@ impl HostSupervisor {
     /// Encodes the `Configure` message, which is the first message of a new session.
     pub(super) fn encode_config(&self, capacity: &WorkerCapacity, compresses: bool) -> Vec<u8> {
         let to_millis = |duration: Duration| duration.as_millis() as u64;
+        let absolute = |path: &Path| Some(std::path::absolute(path).ok()?.into_os_string().into_vec());
+        let manager_dirs = match (absolute(&self.context.spool.dir), absolute(&self.context.project_dir)) {
+            (Some(spool), Some(project)) if self.content_file_source() == ContentFileSource::Agent => {
+                Some(ManagerDirs { spool, project })
+            }
+            _ => None,
+        };
         let config = SessionConfig {
             batch: self.context.batch_id.to_string(),
             host: self.host.name.clone(),
@@ -180,8 +192,17 @@ impl HostSupervisor {
             reports_gpus: self.context.reports_gpus,
             compresses,
             resources: HostResources { memory_bytes: capacity.memory_bytes, custom: capacity.resources.clone() },
+            manager_dirs,
         };
         titan_proto::codec::encode(&ToAgent::Configure(config)).expect("the length of the host name was validated")
+    }
+
+    pub(super) fn content_file_source(&self) -> ContentFileSource {
+        match self.context.journal.recovery_scope() {
+            RecoveryScope::AnyReplica { .. } => ContentFileSource::None,
+            RecoveryScope::SameMachine if self.launcher.is_local() => ContentFileSource::Agent,
+            RecoveryScope::SameMachine => ContentFileSource::Stream,
+        }
     }
 
     /// Builds the reply to an accepted agent's hello.

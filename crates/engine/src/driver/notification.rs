@@ -1,6 +1,8 @@
 //! The host daemons of a detached batch send serialized notifications to clients, which may run another release of
 //! Titan. New variants must therefore be added at the end.
 
+use std::time::Duration;
+
 use serde::{Deserialize, Serialize};
 use titan_launch::LaunchError;
 use titan_manager::journal::{HostTraffic, TimelineEvent};
@@ -54,6 +56,8 @@ pub enum Notification {
     BytesTransferred { host: HostId, traffic: HostTraffic },
     /// The batch cannot make progress.
     Blocked { reason: String },
+    /// A task has waited this long for copies of inputs that could have been read-only. `path` took longest.
+    InputCopied { path: String, copy_time: Duration },
     /// A task's new checkpoint was stored in the batch directory.
     CheckpointSaved { task: TaskId },
     /// The user has added a host.

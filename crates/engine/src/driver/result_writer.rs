@@ -11,10 +11,23 @@ use titan_proto::id::{AttemptId, TaskId};
 use titan_proto::message::{AttemptOutcome, FailureCause, ResultSummary};
 use titan_store::checkpoints::{Checkpoints, IncomingCheckpoint};
 use titan_store::journal::BatchJournal;
+use titan_store::spool::content_files::InlineForm;
 use titan_store::spool::writer::{SpoolError, SpoolWriter};
+
+/// Who creates the content files of a session's results.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum ContentFileSource {
+    /// The agent, which runs on this machine.
+    Agent,
+    /// The manager, from the stream of a remote agent.
+    Stream,
+    /// There are none, because the results go to a replicated log.
+    None,
+}
 
 /// Stores the results of one session.
 pub(crate) struct ResultWriter {
+    content_file_source: ContentFileSource,
     spool: SpoolWriter,
     journal: BatchJournal,
     /// Journal position of the most recently received result bytes.
@@ -36,9 +49,15 @@ pub(super) fn max_results_in_flight(slots: u32) -> usize {
 }
 
 impl ResultWriter {
-    pub(crate) fn new(spool: SpoolWriter, journal: BatchJournal, checkpoints: Checkpoints) -> Self {
+    pub(crate) fn new(
+        spool: SpoolWriter,
+        journal: BatchJournal,
+        checkpoints: Checkpoints,
+        content_file_source: ContentFileSource,
+    ) -> Self {
         let (output_checks, incoming_checkpoints) = Default::default();
         Self {
+            content_file_source,
             spool,
             journal,
             appended_position: 0,
@@ -58,6 +77,31 @@ impl ResultWriter {
     /// Registers the validator for an attempt's output files.
     pub(crate) fn set_output_check(&mut self, attempt: AttemptId, output_check: OutputCheck) {
         self.output_checks.insert(attempt, output_check);
+        if self.content_file_source == ContentFileSource::Stream {
+            self.spool.extract_content_files(attempt);
+        }
+    }
+
+    /// Returns how much of an attempt's stream an earlier manager has stored.
+    pub(crate) fn prepare_adoption(&self, attempt: AttemptId) -> u64 {
+        let spool = self.spool.spool();
+        if self.content_file_source == ContentFileSource::Stream && spool.restore_inline_form(attempt).is_err() {
+            spool.discard(attempt);
+        }
+        spool.attempt_result_bytes(attempt)
+    }
+
+    /// Makes a local agent's outcome describe the inline form of its result, as the journal requires.
+    fn describe_inline_form(&self, attempt: AttemptId, outcome: &mut AttemptOutcome) -> io::Result<()> {
+        let spool = self.spool.spool();
+        if let (Some(summary), Some(result)) = (outcome.result(), spool.open_attempt_result(attempt)?) {
+            match spool.measure_inline_form(result)? {
+                // A power failure has destroyed a file before the attempt was adopted, so the task must run again.
+                InlineForm { is_complete: false, .. } => *outcome = AttemptOutcome::Cancelled,
+                InlineForm { size_bytes, crc, .. } => outcome.set_result(ResultSummary { size_bytes, crc, ..summary }),
+            }
+        }
+        Ok(())
     }
 
     /// Takes over an attempt that an earlier manager started. The first `stored_bytes` of its result are already in the
@@ -103,7 +147,9 @@ impl ResultWriter {
     /// and saved for [`ResultWriter::take_storage_error`].
     fn handle_spool_error(&mut self, attempt: AttemptId, error: SpoolError) -> ResultStoreError {
         match error {
-            SpoolError::TooManyResults | SpoolError::TooLarge(_) => ResultStoreError::Protocol(error.into()),
+            SpoolError::TooManyResults | SpoolError::TooLarge(_) | SpoolError::Malformed(_) => {
+                ResultStoreError::Protocol(error.into())
+            }
             SpoolError::Storage { path, source } => {
                 self.journal
                     .report_storage_failure(&self.storage_error.insert((attempt, error_with_path(&path, &source))).1);
@@ -131,14 +177,18 @@ impl ResultStore for ResultWriter {
 
     /// Finishes an attempt's result. The attempt fails if the result is corrupt or does not match the declared outputs.
     fn finish(&mut self, attempt: AttemptId, outcome: AttemptOutcome, summary: ResultSummary) -> AttemptOutcome {
-        let check_result = self.output_checks.remove(&attempt).map(OutputCheck::finish);
+        let output_check = self.output_checks.remove(&attempt);
+        let has_content_files = output_check.as_ref().is_some_and(OutputCheck::has_content_files);
+        let check_result = output_check.map(OutputCheck::finish);
         let is_intact =
             match self.spool.finish(attempt, summary).map_err(|error| self.handle_spool_error(attempt, error)) {
                 Ok(is_intact) => is_intact,
                 Err(error) => return AttemptOutcome::failed(error.to_string()),
             };
-        match (outcome, check_result) {
-            _ if !is_intact => AttemptOutcome::failed("the downloaded result is corrupt"),
+        if !is_intact || (has_content_files && self.content_file_source != ContentFileSource::Agent) {
+            return AttemptOutcome::failed("the downloaded result is corrupt");
+        }
+        let mut outcome = match (outcome, check_result) {
             // Attach the result to the failure, so that the task's output is still printed.
             (AttemptOutcome::Completed(_), Some(Err(error @ OutputCheckError::LimitExceeded))) => {
                 AttemptOutcome::Failed {
@@ -149,7 +199,11 @@ impl ResultStore for ResultWriter {
             }
             (AttemptOutcome::Completed(_), Some(Err(error))) => AttemptOutcome::host_unsuitable(error.to_string()),
             (outcome, _) => outcome,
+        };
+        if has_content_files && let Err(error) = self.describe_inline_form(attempt, &mut outcome) {
+            return AttemptOutcome::failed(error.to_string());
         }
+        outcome
     }
 
     fn abandon(&mut self, attempt: AttemptId) {

@@ -88,6 +88,7 @@ impl HostSupervisor {
                 context.spool.writer(context.max_result_bytes, max_results_in_flight(slots)),
                 context.journal.clone(),
                 context.checkpoints.clone(),
+                self.content_file_source(),
             ),
             host_setup: self.host.setup.clone(),
             offered_files: OfferedFiles::new(can_save_traffic),
@@ -157,7 +158,7 @@ impl HostSupervisor {
         session_id: SessionId,
     ) -> Result<Vec<HeldAttempt>, SessionOutcome> {
         let context = &self.context;
-        let read = connection.read_held_attempts(&context.spool, &mut *link.reader);
+        let read = connection.read_held_attempts(&mut *link.reader);
         match timeout(context.start_timeout, read).await {
             Ok(Ok(held_attempts)) => Ok(held_attempts),
             Ok(Err(disconnect_reason @ DisconnectReason::Lost(_))) => {

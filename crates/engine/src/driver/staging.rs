@@ -145,7 +145,8 @@ impl TaskStaging {
             let attempt =
                 Attempt { id: attempt, count: request.attempt_count, is_local: request.is_local, checkpoint_archive };
             let prepared_start = match stager.stage(task, &files, &attempt, signature.as_mut()) {
-                Ok(StagedInputs { file_sets, lists }) => {
+                Ok(StagedInputs { file_sets, lists, read_only }) => {
+                    request.command.read_only_inputs = read_only;
                     if !lists.is_empty() {
                         tasks.set_input_lists(task.index, &lists, &mut request.command);
                     }

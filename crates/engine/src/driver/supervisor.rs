@@ -4,6 +4,7 @@
 //! A host is either *permanent*, or allocated on demand by Slurm or Kubernetes. For the latter, the supervisor also
 //! requests and releases the allocation.
 
+use std::path::PathBuf;
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU32;
@@ -54,6 +55,7 @@ pub(crate) struct SupervisorContext {
     /// Becomes true when Titan is exiting.
     pub stop_rx: watch::Receiver<bool>,
     pub batch_id: BatchId,
+    pub project_dir: PathBuf,
     /// The generation number of this manager. It starts at 1, and increases whenever a new manager takes over the
     /// batch.
     pub epoch: Epoch,

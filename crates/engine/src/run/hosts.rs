@@ -140,6 +140,7 @@ impl<'a> PreparedBatch<'a> {
             event_tx: host_event_sender,
             stop_rx: stop_tx.subscribe(),
             batch_id: self.directory.id().clone(),
+            project_dir: self.batch.root.clone(),
             epoch: config.epoch,
             waits_for_initially_unreachable_hosts: config.waits_for_initially_unreachable_hosts,
             system: Arc::clone(self.directory.system()),

@@ -38,7 +38,10 @@ impl PreparedBatch<'_> {
     /// `started_at_ms` is when the batch started. It is `None` on the leader of a detached batch, whose copy of the
     /// project has no user edits to protect.
     pub(super) fn create_committer(&self, started_at_ms: Option<u64>) -> Arc<Committer> {
-        Arc::new(Committer::new(self.project_context(started_at_ms), self.restore_versions(), self.directory))
+        let mut committer =
+            Committer::new(self.project_context(started_at_ms), self.restore_versions(), self.directory);
+        committer.hasher = self.hasher.for_task();
+        Arc::new(committer)
     }
 
     pub(super) fn project_context(&self, started_at_ms: Option<u64>) -> ProjectContext {

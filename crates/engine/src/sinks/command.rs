@@ -3,30 +3,29 @@
 //! that have to wait stay in the [`Spool`], the batch's on-disk result store.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
-use std::{fs, io};
 
 use kernels::SinkReport;
 use titan_config::text::printable;
-use titan_fs::{create_private_dir_all, sync, write_private_file};
-use titan_manager::journal::{CommittedFile, JournalEntry, OutputNoteKind, RecoveredState};
+use titan_manager::journal::{CommittedFile, JournalEntry, RecoveredState};
 use titan_manager::{TaskLifecycle, TaskOutcome};
 use titan_project::commit::{CommitOutcome, Committer};
+use titan_project::files::TaskFiles;
 use titan_project::files::check::OutputCheck;
 use titan_project::reads::ProjectScope;
 use titan_project::reuse::ReuseCache;
 use titan_proto::files::LocalPath;
 use titan_proto::id::{AttemptId, JobId, TaskId};
 use titan_spec::batch::Batch;
-use titan_store::dir::{BatchDir, UNDELIVERED_DIR};
+use titan_store::dir::BatchDir;
 use titan_store::journal::BatchJournal;
 use titan_store::naming::TaskNaming;
 use titan_store::saved_pipe::SavedPipe;
 use titan_store::spool::retained_output::OutputClass;
-use titan_store::spool::{Spool, StoredResult, has_kept_files};
-use titan_store::versions::link_or_copy;
+use titan_store::spool::{Spool, has_kept_files};
 
 use super::record::TaskRecord;
 use super::retryable::RetryableValues;
@@ -59,9 +58,7 @@ pub(crate) struct CommandSink {
     naming: Arc<TaskNaming>,
     tasks: Arc<dyn JobTasks>,
     spool: Spool,
-    committer: Arc<Committer>,
-    /// Directory for results whose files could not all be written to their destinations.
-    undelivered_dir: PathBuf,
+    pub(super) committer: Arc<Committer>,
     /// The committed files of each task that has not been reported yet.
     committed_paths: BTreeMap<u32, Vec<PathBuf>>,
     skips_files: bool,
@@ -123,7 +120,6 @@ impl CommandSink {
         }
         Self {
             naming: Arc::clone(context.naming),
-            undelivered_dir: context.directory.path().join(UNDELIVERED_DIR),
             host_names: Arc::clone(context.host_names),
             retryable_values: RetryableValues::new(Arc::clone(&tasks), job, context.recovered),
             tasks,
@@ -229,20 +225,6 @@ impl CommandSink {
         }
     }
 
-    /// Saves a result with all its files for `titan fetch`. A large result is hard-linked if possible, which needs no
-    /// disk space.
-    fn save_undelivered(&self, task: TaskId) -> io::Result<()> {
-        let path = self.undelivered_dir.join(task.to_string());
-        create_private_dir_all(&self.undelivered_dir)?;
-        let _ = fs::remove_file(&path);
-        match self.spool.open(task)? {
-            Some(StoredResult::InMemory(result)) => write_private_file(&path, result.get_ref()),
-            Some(StoredResult::OnDisk(_)) => link_or_copy(&self.spool.path(task), &path),
-            None => return Ok(()),
-        }?;
-        sync::sync_files([&path, &self.undelivered_dir])
-    }
-
     /// Journals which local files a task has seen, if it has run and its command names any.
     fn check_named_files(&self, task: TaskId) {
         let ProjectScope::BatchFile(watch) = &self.scope else { return };
@@ -255,34 +237,48 @@ impl CommandSink {
         }
     }
 
-    /// Commits the files of a task. Also returns an error message if the task must fail because of an output collision.
-    fn commit_stored_result(&self, task: TaskId) -> io::Result<(CommitOutcome, Option<String>)> {
-        let mut result = self.spool.open(task)?.unwrap_or(StoredResult::InMemory(io::Cursor::default()));
+    /// Commits a task, unless that needs its stored result. Such commits are made in groups.
+    pub(super) fn start_commit(&mut self, task: TaskId) -> io::Result<CommitStart> {
+        if self.skips_files {
+            return Ok(CommitStart::Finished(None));
+        }
         let task_files = self.tasks.declared_files(task.index).unwrap_or_default();
-        let commit_outcome = self.committer.commit_command_result(task, &mut result, &task_files);
-        if commit_outcome.is_err() {
-            // The error of the commit is the one to report.
-            let _ = self.save_undelivered(task);
+        if let Some(reused_result) = self.reuse.take_uncommitted_result(task) {
+            let outcome = self.committer.commit_reused_result(task, &reused_result, &task_files)?;
+            self.committer.publish_and_journal(task, &outcome);
+            self.committed_paths.insert(task.index, file_paths(&outcome.files));
+            return Ok(CommitStart::Finished(None));
         }
-        let commit_outcome = commit_outcome?;
-        if commit_outcome.is_fully_delivered() {
-            let _ = fs::remove_file(self.undelivered_dir.join(task.to_string()));
-        } else {
-            self.save_undelivered(task)?;
+        // An earlier process removed the content files, which it does only once their commit is durable.
+        if self.committed_paths.contains_key(&task.index) && self.spool.lacks_content_files(task)? {
+            return Ok(CommitStart::Finished(self.collision_message(task, &task_files)));
         }
-        // Only declared outputs must be distinct. Tasks of a `--sync` job may write the same files.
-        if !task_files.has_declared_outputs() {
-            return Ok((commit_outcome, None));
-        }
-        let collision_message = commit_outcome.notes.iter().find_map(|(_, note)| {
-            let OutputNoteKind::Renamed { conflicting_path, other_task: Some(other), .. } = note else {
-                return None;
-            };
-            let path = printable(&String::from_utf8_lossy(conflicting_path));
-            Some(format!("output {path} was already written by task {}", self.naming.id(*other)))
-        });
-        Ok((commit_outcome, collision_message))
+        Ok(CommitStart::NeedsResult(task_files))
     }
+
+    /// Completes a commit that [`Self::start_commit`] has left to a group. Returns what [`JobSink::commit`] would.
+    pub(super) fn finish_commit(&mut self, task: TaskId, files: &TaskFiles, outcome: &CommitOutcome) -> Option<String> {
+        self.committed_paths.insert(task.index, file_paths(&outcome.files));
+        self.collision_message(task, files)
+    }
+
+    /// Returns an error message if a committed task must fail because of an output collision.
+    fn collision_message(&self, task: TaskId, files: &TaskFiles) -> Option<String> {
+        // Only declared outputs must be distinct. Tasks of a `--sync` job may write the same files.
+        if !files.has_declared_outputs() {
+            return None;
+        }
+        let (path, other) = self.committer.find_collision(task)?;
+        let path = printable(&String::from_utf8_lossy(&path));
+        Some(format!("output {path} was already written by task {}", self.naming.id(other)))
+    }
+}
+
+/// The first step of a commit.
+pub(super) enum CommitStart {
+    /// Holds the error message of an output collision, if any.
+    Finished(Option<String>),
+    NeedsResult(TaskFiles),
 }
 
 fn output_class(state: TaskLifecycle, is_unprinted: bool) -> OutputClass {
@@ -295,19 +291,12 @@ fn output_class(state: TaskLifecycle, is_unprinted: bool) -> OutputClass {
 
 impl JobSink for CommandSink {
     fn commit(&mut self, task: TaskId) -> io::Result<Option<String>> {
-        if self.skips_files {
-            return Ok(None);
-        }
-        let (commit_outcome, collision_message) = match self.reuse.take_uncommitted_result(task) {
-            Some(reused_result) => {
-                let task_files = self.tasks.declared_files(task.index).unwrap_or_default();
-                (self.committer.commit_reused_result(task, &reused_result, &task_files)?, None)
-            }
-            None => self.commit_stored_result(task)?,
+        let group = match self.start_commit(task)? {
+            CommitStart::Finished(collision_message) => return Ok(collision_message),
+            CommitStart::NeedsResult(files) => [(task, files)],
         };
-        self.committer.publish_and_journal(task, &commit_outcome);
-        self.committed_paths.insert(task.index, file_paths(&commit_outcome.files));
-        Ok(collision_message)
+        let outcome = self.committer.commit_stored_results(&group).remove(0)?;
+        Ok(self.finish_commit(task, &group[0].1, &outcome))
     }
 
     fn has_failure_outputs(&self) -> bool {
@@ -323,6 +312,9 @@ impl JobSink for CommandSink {
         };
         io::copy(&mut result, &mut check)?;
         let (Ok(()), Some(mut result)) = (check.finish(), self.spool.open(task)?) else { return Ok(()) };
+        if self.spool.lacks_content_files(task)? {
+            return Ok(());
+        }
         let outcome = self.committer.commit_command_result(task, &mut result, &task_files)?;
         self.committer.publish_and_journal(task, &outcome);
         self.committed_paths.insert(task.index, file_paths(&outcome.files));
@@ -342,7 +334,7 @@ impl JobSink for CommandSink {
                 && let Some(result) = self.spool.open(outcome.task)?
                 && has_kept_files(result)?
             {
-                self.save_undelivered(outcome.task)?;
+                self.committer.save_undelivered(outcome.task)?;
             }
         }
         let chunk = self.tasks.finish_chunk(index);

@@ -11,16 +11,20 @@ use std::sync::atomic::Ordering;
 use kernels::SinkReport;
 use titan_faults::inject_in_thread;
 use titan_platform::sync::lock;
+use titan_project::files::TaskFiles;
 use titan_proto::id::{AttemptId, TaskId};
 use titan_store::journal::clone_io_error;
 use titan_store::spool::Spool;
 use tokio::sync::mpsc;
 
 use super::backlog::OutputBacklog;
-use super::command::{CommandSink, UnreportedTask};
+use super::command::{CommandSink, CommitStart, UnreportedTask};
 use super::print::{OutputPrinter, PrintStep};
 use super::record::TaskRecord;
 use super::{FinishOptions, JobSink, ResultReporter, SinkCommand, SinkEvent, SinkThreadShared, is_disk_unwritable};
+
+/// Maximum number of commits that share their syncs.
+const MAX_COMMIT_GROUP_TASKS: usize = 1_024;
 
 /// An action that must wait until all earlier output has been printed.
 enum QueuedAction {
@@ -44,6 +48,8 @@ pub(super) struct DeliveryLoop {
     shared: Arc<SinkThreadShared>,
     events: mpsc::UnboundedSender<SinkEvent>,
     queue: VecDeque<QueuedAction>,
+    /// The commits that wait until no more commands do, so that they can share their syncs.
+    commit_group: Vec<(TaskId, TaskFiles)>,
     /// The task that is being printed.
     current_task: Option<TaskRecord>,
     /// A task that an earlier process has partly printed. The queue is blocked until the driver sends this task's
@@ -71,6 +77,7 @@ impl DeliveryLoop {
             shared,
             events,
             queue: VecDeque::new(),
+            commit_group: Vec::new(),
             current_task: None,
             partly_printed_task,
             finish_options: None,
@@ -115,7 +122,12 @@ impl DeliveryLoop {
                 }
                 continue;
             }
-            pending_commands = match (commands.try_recv(), step, self.finish_options) {
+            let new_commands = commands.try_recv();
+            if new_commands.is_err() && !self.commit_group.is_empty() {
+                self.commit_waiting_tasks();
+                continue;
+            }
+            pending_commands = match (new_commands, step, self.finish_options) {
                 (Ok(new_commands), ..) => new_commands.into(),
                 (_, PrintStep::Progressed, _) => continue,
                 (_, PrintStep::Blocked(channel), _) => {
@@ -137,17 +149,16 @@ impl DeliveryLoop {
 
     /// Handles a command, or its first task if it has several. Returns the rest of the command, if any.
     fn handle_command(&mut self, command: SinkCommand) -> io::Result<Option<SinkCommand>> {
+        if self.must_commit_before(&command) {
+            self.commit_waiting_tasks();
+        }
         match command {
             SinkCommand::AttemptStarted(attempt, task) => {
                 self.queue.push_back(QueuedAction::FollowAttempt(attempt, task));
             }
             SinkCommand::AttemptDiscarded(attempt) => self.queue.push_back(QueuedAction::DiscardAttempt(attempt)),
             SinkCommand::PollLiveOutput => self.poll_live_output(),
-            SinkCommand::Commit(task) => {
-                let result = self.sinks[task.job.0 as usize].commit(task);
-                self.update_backlog(|backlog| backlog.remove(task));
-                let _ = self.events.send(SinkEvent::Committed { task, result });
-            }
+            SinkCommand::Commit(task) => self.start_commit(task),
             SinkCommand::CommitFailure(task) => {
                 let result = self.sinks[task.job.0 as usize].commit_failure(task);
                 let _ = self.events.send(SinkEvent::FailureCommitted { task, result });
@@ -184,6 +195,53 @@ impl DeliveryLoop {
             }
         }
         Ok(None)
+    }
+
+    /// Returns `true` if a command may depend on the commits in the group, or if the group is full.
+    fn must_commit_before(&mut self, command: &SinkCommand) -> bool {
+        let Some(&(first_task, _)) = self.commit_group.first() else { return false };
+        match command {
+            SinkCommand::Commit(task) => {
+                // On the hosts, a task may have run before the results of its predecessors were downloaded.
+                let is_download = self.command_sink(first_task).committer.project.is_detached_download;
+                self.commit_group.len() >= MAX_COMMIT_GROUP_TASKS || (is_download && task.job != first_task.job)
+            }
+            SinkCommand::TaskFinished(outcome, _) => self.commit_group.iter().any(|(task, _)| *task == outcome.task),
+            SinkCommand::AttemptStarted(..) | SinkCommand::AttemptDiscarded(_) | SinkCommand::PollLiveOutput => false,
+            SinkCommand::CommitFailure(_)
+            | SinkCommand::TasksUnstarted(..)
+            | SinkCommand::Reopen(_)
+            | SinkCommand::SetHostNames(_)
+            | SinkCommand::Finish(_) => true,
+        }
+    }
+
+    fn start_commit(&mut self, task: TaskId) {
+        let Some(sink) = self.sinks[task.job.0 as usize].as_command() else {
+            self.commit_waiting_tasks();
+            let result = self.sinks[task.job.0 as usize].commit(task);
+            return self.report_commit(task, result);
+        };
+        match sink.start_commit(task) {
+            Ok(CommitStart::NeedsResult(files)) => self.commit_group.push((task, files)),
+            Ok(CommitStart::Finished(collision_message)) => self.report_commit(task, Ok(collision_message)),
+            Err(error) => self.report_commit(task, Err(error)),
+        }
+    }
+
+    fn commit_waiting_tasks(&mut self) {
+        let group = std::mem::take(&mut self.commit_group);
+        let Some(&(first_task, _)) = group.first() else { return };
+        let outcomes = self.command_sink(first_task).committer.commit_stored_results(&group);
+        for ((task, files), outcome) in group.iter().zip(outcomes) {
+            let result = outcome.map(|outcome| self.command_sink(*task).finish_commit(*task, files, &outcome));
+            self.report_commit(*task, result);
+        }
+    }
+
+    fn report_commit(&self, task: TaskId, result: io::Result<Option<String>>) {
+        self.update_backlog(|backlog| backlog.remove(task));
+        let _ = self.events.send(SinkEvent::Committed { task, result });
     }
 
     /// Updates the amount of unprinted output of running attempts, and queues the printing of their new lines.

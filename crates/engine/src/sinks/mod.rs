@@ -312,11 +312,16 @@ impl SinkThread {
         }
     }
 
+    /// Counts a result with its content files, until it is committed.
+    pub(crate) fn add_uncommitted_to_backlog(&self, task: TaskId, result_bytes: u64) {
+        if let Some(backlog) = &self.shared.backlog {
+            lock(backlog).add(task, result_bytes);
+        }
+    }
+
     /// Queues a command until [`SinkThread::flush`] is called.
     pub(crate) fn enqueue(&mut self, command: SinkCommand) {
-        if let SinkCommand::Commit(task) | SinkCommand::TaskFinished(TaskOutcome { task, has_result: true, .. }, _) =
-            command
-        {
+        if let SinkCommand::TaskFinished(TaskOutcome { task, has_result: true, .. }, _) = command {
             self.add_to_backlog(task);
         }
         if let SinkCommand::TaskFinished(outcome, _) = &command

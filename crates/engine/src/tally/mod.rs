@@ -10,6 +10,7 @@
 
 pub mod files;
 mod host;
+mod input_copies;
 pub mod names;
 mod outdated;
 pub mod progress;
@@ -28,6 +29,7 @@ use titan_store::host_status::HostStatus;
 use crate::driver::ManagerView;
 use crate::driver::notification::Notification;
 pub use host::HostTally;
+use input_copies::InputCopyTally;
 pub use transfers::TransferTally;
 
 /// The link counts as the bottleneck only if data has waited for it at least this long.
@@ -48,6 +50,7 @@ pub struct BatchTally {
     /// Number of tasks that the values will produce, if they have been counted.
     expected_task_count: Option<u64>,
     pub transfers: TransferTally,
+    input_copies: InputCopyTally,
     /// The traffic of this process, if it downloads a detached batch. That of `hosts` is then the leader's.
     download_traffic: Option<HostTraffic>,
     /// True if the batch was asked to stop.
@@ -91,6 +94,7 @@ impl BatchTally {
             completed_count: 0,
             expected_task_count: None,
             transfers: TransferTally::default(),
+            input_copies: InputCopyTally::default(),
             download_traffic: None,
             is_stopping: false,
             idempotence_options: Vec::new(),
@@ -190,6 +194,7 @@ impl BatchTally {
             Notification::Transfers { host, report, repeated_input_bytes } => {
                 self.transfers.add(Instant::now(), *host, *report, *repeated_input_bytes);
             }
+            Notification::InputCopied { path, copy_time } => self.input_copies.add(path, *copy_time),
             Notification::ExecutableUploads(sample) => self.transfers.add_executables(Instant::now(), *sample),
             Notification::DownloadProgress { results, traffic } => {
                 *self.download_traffic.get_or_insert_default() += *traffic;
@@ -295,6 +300,11 @@ impl BatchTally {
         // An agent exits without reporting the end of its last transfer, and encoding may continue long after that.
         let transfers_ended_at = self.last_task_finished_at.unwrap_or(ended_at);
         has_idle_slots && self.transfers.busy_time(transfers_ended_at) > half_of_run.max(MIN_BOTTLENECK_TIME)
+    }
+
+    /// Returns an input that should be read-only, if copies of such inputs took much of the tasks' time.
+    pub fn costly_input(&self) -> Option<&str> {
+        self.input_copies.costly_input(self.compute_time)
     }
 
     /// Breaks the batch's wall time down into phases. `encoding_time` is a part of the time after the last task.

@@ -293,5 +293,6 @@ pub fn task_files(job: &Job, values: &[Vec<u8>], number: u64, runs_in_scratch: b
     }
     let appended_paths = if outputs.is_empty() { Vec::new() } else { job.appended_paths(values, number) };
     let listed_reads = job.listed_reads(values, number);
-    Ok(TaskFiles { reads, listed_reads, outputs, appended_paths, checkpoint: checkpoint.map(TaskPath::new) })
+    let read_only = job.read_only.select(&job.inputs, values, number, &job.derived.project_dir);
+    Ok(TaskFiles { reads, listed_reads, read_only, outputs, appended_paths, checkpoint: checkpoint.map(TaskPath::new) })
 }

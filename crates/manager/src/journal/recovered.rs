@@ -151,6 +151,8 @@ pub struct RecoveredResult {
     /// Whether a kernel produced the result instead of a process. The bytes of such a result may not have been synced,
     /// because they can be recomputed.
     pub is_kernel_result: bool,
+    /// Whether the task waits for the commit of its output files, of which the journal has no record.
+    pub is_uncommitted: bool,
 }
 
 impl RecoveredState {

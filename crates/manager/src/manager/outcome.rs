@@ -53,6 +53,7 @@ impl Manager {
             | ToManager::Drained
             | ToManager::WorkersStopped
             | ToManager::ResultsLost { .. }
+            | ToManager::InputCopied { .. }
             | ToManager::HeldAttempts { .. }
             | ToManager::LeftoverProcesses { .. }
             | ToManager::ReplicaOutput { .. }

@@ -7,6 +7,7 @@ use titan_proto::command::AttemptLimits;
 use titan_proto::id::{AttemptId, JobId, TaskId};
 use titan_proto::service::ServiceEndpoint;
 use titan_proto::time::Timestamp;
+use titan_wal::SyncUrgency;
 
 use super::Manager;
 use super::unschedulable::format_request;
@@ -144,6 +145,23 @@ impl Manager {
     /// Returns true if any task's output files are being committed.
     pub fn is_committing(&self) -> bool {
         !self.jobs.commits().is_empty()
+    }
+
+    /// The journal's next sync is urgent if a slot may be waiting for it. It can be put off if all slots have enough to
+    /// do, so that more small outputs are committed together. `result_bytes` is the size of a recent result.
+    pub fn sync_urgency(&self, result_bytes: u64) -> SyncUrgency {
+        /// Larger results gain little from a group, and a disk that they fill must be noticed early.
+        const MAX_GROUPED_RESULT_BYTES: u64 = 64 << 10;
+        let has_small_outputs = self.is_committing() && result_bytes <= MAX_GROUPED_RESULT_BYTES;
+        let has_next_tasks = self.workers.attempts().len() > self.total_slots();
+        let has_blocked_tasks = || self.jobs.possibly_unfinished().any(|(_, job)| job.pending_count > 0);
+        if self.queue.is_empty() && !has_next_tasks && (self.is_committing() || has_blocked_tasks()) {
+            SyncUrgency::High
+        } else if !self.queue.is_empty() && has_next_tasks && has_small_outputs {
+            SyncUrgency::Low
+        } else {
+            SyncUrgency::Normal
+        }
     }
 
     /// Returns the user-facing state of a task.

@@ -2,13 +2,12 @@
 
 use std::fs::{self, File};
 use std::io::{self, Read};
-use std::num::NonZeroU64;
 use std::os::fd::{AsRawFd, BorrowedFd};
 use std::path::{Path, PathBuf};
 
 use rustix::fs::{
-    Advice, AtFlags, CWD, FallocateFlags, MemfdFlags, Mode, OFlags, StatxFlags, fadvise, fallocate, ioctl_ficlone,
-    memfd_create, sendfile, statfs, statx, syncfs,
+    AtFlags, CWD, FallocateFlags, MemfdFlags, Mode, OFlags, StatxFlags, fallocate, ioctl_ficlone, memfd_create,
+    sendfile, statfs, statx, syncfs,
 };
 use rustix::io::Errno;
 
@@ -37,10 +36,11 @@ pub fn sync_file_system(directory: &Path) -> Option<io::Result<()>> {
     Some(File::open(directory).and_then(|directory| Ok(syncfs(directory)?)))
 }
 
-/// Asks the kernel to start writing a range of a file to disk, without waiting for completion.
-pub fn start_writeback(file: &File, offset: u64, length: NonZeroU64) {
-    // `DontNeed` starts the writeback of dirty pages. It evicts only clean pages from the page cache.
-    let _ = fadvise(file, offset, Some(length), Advice::DontNeed);
+/// Asks the kernel to start writing a file to disk, without waiting for completion. The file stays in the page cache.
+#[expect(unsafe_code, reason = "rustix does not wrap sync_file_range")]
+pub fn start_writeback(file: &File) {
+    // SAFETY: the call takes integers, and the descriptor is open. The sync that follows reports any error.
+    unsafe { libc::sync_file_range(file.as_raw_fd(), 0, 0, libc::SYNC_FILE_RANGE_WRITE) };
 }
 
 /// Returns the kind of storage that backs the file system at `path`.

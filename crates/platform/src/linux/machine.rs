@@ -25,6 +25,12 @@ pub fn available_memory_bytes() -> io::Result<u64> {
         .ok_or_else(|| io::ErrorKind::InvalidData.into())
 }
 
+/// Returns how much file data waits to be written to any disk, if that is known.
+pub fn unwritten_bytes() -> Option<u64> {
+    let meminfo = fs::read_to_string("/proc/meminfo").ok()?;
+    Some(parse_kib_field(&meminfo, "Dirty:")? + parse_kib_field(&meminfo, "Writeback:")?)
+}
+
 /// Returns the one-minute load average.
 pub fn load_average() -> io::Result<f64> {
     fs::read_to_string("/proc/loadavg")?.split(' ').next().unwrap_or_default().parse().map_err(io::Error::other)

@@ -3,7 +3,6 @@
 use std::fs::{self, File};
 use std::hash::{BuildHasher, RandomState};
 use std::io::{self, Read};
-use std::num::NonZeroU64;
 use std::os::fd::BorrowedFd;
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
@@ -32,7 +31,7 @@ pub fn sync_file_system(_directory: &Path) -> Option<io::Result<()>> {
 }
 
 /// Does nothing. The kernel decides when to start writeback.
-pub fn start_writeback(_file: &File, _offset: u64, _length: NonZeroU64) {}
+pub fn start_writeback(_file: &File) {}
 
 /// Always returns [`StorageMedium::Other`]. macOS has no memory-backed temporary directory to detect.
 pub fn storage_medium(_path: &Path) -> StorageMedium {

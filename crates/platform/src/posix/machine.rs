@@ -21,6 +21,11 @@ pub fn available_memory_bytes() -> io::Result<u64> {
     extensions::available_memory_bytes()
 }
 
+/// Returns `None`, because POSIX does not report how much file data waits to be written.
+pub fn unwritten_bytes() -> Option<u64> {
+    None
+}
+
 /// Returns the one-minute load average.
 pub fn load_average() -> io::Result<f64> {
     let mut average = 0.0;

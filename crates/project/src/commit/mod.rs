@@ -8,9 +8,11 @@
 //!
 //! A *caveat* tells the user that a path may differ from what running the task locally would have produced.
 //!
+//! - `group`: commits the results of several commands with shared syncs.
 //! - `unpack`: turns a command's result into a [`ChangeSet`].
 //! - `conflicts`: decides what happens to a file whose destination already exists.
 //! - `modes`: computes the permissions of outputs.
+//! - `publish`: makes a commit known to later tasks, and describes it for the journal.
 //! - `removal`: moves the files that tasks have deleted, and the old contents of output directories, to the backup.
 //! - `temporary`: removes temporary outputs.
 //! - `backup`: saves the files that are replaced.
@@ -18,7 +20,9 @@
 
 mod backup;
 mod conflicts;
+mod group;
 mod modes;
+mod publish;
 mod removal;
 mod replace;
 mod temporary;
@@ -29,44 +33,46 @@ mod unpack;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, Metadata, Permissions};
 use std::io::{self, Read};
-use std::os::unix::fs::PermissionsExt;
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use titan_config::paths::resolve_path;
 use titan_fs::sync::{sync_files, sync_parent_dirs};
 use titan_fs::temp_files::{TempFileRegistry, sibling_temp_path};
 use titan_fs::{error_with_path, parent_dir};
-use titan_manager::journal::entry::MAX_ENTRY_FILES;
 use titan_manager::journal::{
-    CommittedContent, CommittedFile, InputVersion, JobDisplayInfo, JournalEntry, OutputCaveat, OutputNote,
-    OutputNoteKind,
+    CommittedContent, CommittedFile, InputVersion, JobDisplayInfo, OutputCaveat, OutputNoteKind,
 };
 use titan_proto::files::{BlobId, LocalPath};
 use titan_proto::id::{JobId, TaskId};
 use titan_spec::batch::OldOutputs;
-use titan_store::dir::BatchDir;
+use titan_store::dir::{BatchDir, UNDELIVERED_DIR};
 use titan_store::journal::BatchJournal;
 use titan_store::retained_files::file_label;
-use titan_store::versions;
+use titan_store::spool::Spool;
+use titan_store::versions::{self, VersionStore};
 
-use crate::files::contents::content_at;
+use crate::files::contents::{InputHasher, content_at};
 use crate::files::{SharedVersionIndex, TaskFiles, listing};
 use crate::reuse::{OutputState, ReusedFile, ReusedResult};
 use backup::{OutputBackups, ReplacedFile};
 use conflicts::{CommitDecision, ConflictResolver, PlannedDecision, TaskInputVersion};
 use modes::ModeChange;
 use replace::{FileObservation, replace_if_unchanged};
+use unpack::{ContentTransfer, ResultUnpacker};
 
-/// Soft limit on the total length of the paths in one journal entry. The entry's last path may exceed it.
-const MAX_ENTRY_PATH_BYTES: usize = 256 << 10;
-
-/// Commits the changes of all tasks of a batch, one task at a time.
+/// Commits the changes of all tasks of a batch. Only one thread may commit at a time.
 #[derive(Debug)]
 pub struct Committer {
     pub project: ProjectContext,
     /// The index of the file versions that tasks have committed so far.
     pub versions: SharedVersionIndex,
+    /// Learns the hashes of large outputs, so that successors are staged without reading them.
+    pub hasher: InputHasher,
+    spool: Spool,
+    is_project_on_other_device: bool,
+    has_undelivered_results: AtomicBool,
     batch_id: String,
     backups: OutputBackups,
     temp_files: TempFileRegistry,
@@ -189,9 +195,14 @@ impl CommitOutcome {
 
 impl Committer {
     pub fn new(project: ProjectContext, versions: SharedVersionIndex, batch_dir: &BatchDir) -> Self {
+        let device = |path: &Path| path.metadata().ok().map(|metadata| metadata.dev());
         Self {
+            is_project_on_other_device: device(&project.root) != device(batch_dir.path()),
+            has_undelivered_results: batch_dir.path().join(UNDELIVERED_DIR).exists().into(),
             project,
             versions,
+            hasher: InputHasher::new(VersionStore::new(batch_dir.path()), /* needs_hash_for_reuse */ false),
+            spool: batch_dir.spool(),
             batch_id: batch_dir.id().to_string(),
             backups: OutputBackups::new(batch_dir.path()),
             temp_files: batch_dir.temp_files(),
@@ -207,14 +218,29 @@ impl Committer {
         result: &mut impl Read,
         task_files: &TaskFiles,
     ) -> io::Result<CommitOutcome> {
-        let mut unpacker = unpack::ResultUnpacker::new(self, task, task_files);
-        let outcome = unpacker.unpack(result).and_then(|changes| self.commit_changes(task, changes));
-        let finish = |outcome| {
-            self.remove_old_contents(task, task_files, &outcome)?;
-            self.apply_immediate_deletions(task, &outcome)?;
-            unpacker.finish_directories().map(|()| outcome)
-        };
-        outcome.and_then(finish).inspect_err(|_| unpacker.roll_back())
+        let mut unpacker = ResultUnpacker::new(self, task, task_files, ContentTransfer::Copy);
+        let outcome = unpacker.unpack(result).and_then(|changes| {
+            self.sync_staged_files([&changes])?;
+            let (outcome, new_paths) = self.install_result(task, task_files, &unpacker, changes)?;
+            self.sync_new_paths(&new_paths).map(|()| outcome)
+        });
+        outcome.inspect_err(|_| unpacker.roll_back())
+    }
+
+    /// Applies a command's changes, whose files are synced. Also returns the paths for [`Self::sync_new_paths`].
+    fn install_result(
+        &self,
+        task: TaskId,
+        task_files: &TaskFiles,
+        unpacker: &ResultUnpacker<'_>,
+        mut changes: ChangeSet,
+    ) -> io::Result<(CommitOutcome, Vec<PathBuf>)> {
+        let outcome = self.rename_into_place(task, &mut changes)?;
+        self.remove_old_contents(task, task_files, &outcome)?;
+        self.apply_immediate_deletions(task, &outcome)?;
+        unpacker.finish_directories()?;
+        let destinations = changes.staged_files.into_iter().map(|file| file.destination);
+        Ok((outcome, destinations.chain(unpacker.created_directories.iter().cloned()).collect()))
     }
 
     /// Commits a task's result from an earlier batch. Restores any of its files that another task has overwritten.
@@ -275,27 +301,41 @@ impl Committer {
 
     /// Renames the staged files into place. An error before the first rename leaves all old files intact.
     pub fn commit_changes(&self, task: TaskId, mut changes: ChangeSet) -> io::Result<CommitOutcome> {
-        let (files, notes) = (std::mem::take(&mut changes.journal_only_entries), std::mem::take(&mut changes.notes));
-        let (mut outcome, staged_files) = (CommitOutcome { files, notes }, &changes.staged_files);
-        let mut commit_staged_files = || {
-            sync_files(staged_files.iter().filter(|file| !file.content.is_symlink()).map(|file| &file.temp_path))?;
-            let label = file_label(&self.batch_id, &self.project.job_display_info, task);
-            let mut resolver = ConflictResolver::new(self, task, label, &changes);
-            for (file, planned_decision) in staged_files.iter().zip(resolver.plan_all_files()) {
-                let add_path_to_error = |error| error_with_path(file.local_path.as_path(), &error);
-                self.store_version_for_successors(task, file.content, &file.temp_path).map_err(add_path_to_error)?;
-                let rechecked_decision = resolver.recheck(file, planned_decision);
-                self.apply_decision(&mut resolver, file, rechecked_decision, &mut outcome)
-                    .map_err(add_path_to_error)?;
-            }
-            self.backups.sync_to_disk()?;
-            sync_parent_dirs(staged_files.iter().map(|file| &file.destination))
-        };
-        commit_staged_files().inspect_err(|_| {
-            for file in staged_files {
+        let outcome = self.sync_staged_files([&changes]).and_then(|()| self.rename_into_place(task, &mut changes));
+        let outcome = outcome.inspect_err(|_| {
+            for file in &changes.staged_files {
                 self.discard_temp_file(&file.temp_path);
             }
         })?;
+        self.sync_new_paths(changes.staged_files.iter().map(|file| &file.destination)).map(|()| outcome)
+    }
+
+    /// A leader syncs no output, because its successor commits the results again from the replicated log.
+    fn sync_staged_files<'c>(&self, change_sets: impl IntoIterator<Item = &'c ChangeSet>) -> io::Result<()> {
+        if self.project.is_on_host() {
+            return Ok(());
+        }
+        let files = change_sets.into_iter().flat_map(|changes| &changes.staged_files);
+        sync_files(files.filter(|file| !file.content.is_symlink()).map(|file| &file.temp_path))
+    }
+
+    /// Syncs the backups, and the directory entries of these paths.
+    fn sync_new_paths<'p>(&self, paths: impl IntoIterator<Item = &'p PathBuf>) -> io::Result<()> {
+        self.backups.sync_to_disk()?;
+        if self.project.is_on_host() { Ok(()) } else { sync_parent_dirs(paths) }
+    }
+
+    fn rename_into_place(&self, task: TaskId, changes: &mut ChangeSet) -> io::Result<CommitOutcome> {
+        let (files, notes) = (std::mem::take(&mut changes.journal_only_entries), std::mem::take(&mut changes.notes));
+        let mut outcome = CommitOutcome { files, notes };
+        let label = file_label(&self.batch_id, &self.project.job_display_info, task);
+        let mut resolver = ConflictResolver::new(self, task, label, changes);
+        for (file, planned_decision) in changes.staged_files.iter().zip(resolver.plan_all_files()) {
+            let add_path_to_error = |error| error_with_path(file.local_path.as_path(), &error);
+            self.store_version_for_successors(task, file.content, &file.temp_path).map_err(add_path_to_error)?;
+            let rechecked_decision = resolver.recheck(file, planned_decision);
+            self.apply_decision(&mut resolver, file, rechecked_decision, &mut outcome).map_err(add_path_to_error)?;
+        }
         Ok(outcome)
     }
 
@@ -419,44 +459,6 @@ impl Committer {
             _ => {}
         }
         Ok(())
-    }
-
-    /// Makes a commit visible to later tasks and to the batch's final report. Returns the journal entries needed to
-    /// recover the commit.
-    pub fn publish(&self, task: TaskId, outcome: &CommitOutcome) -> Vec<JournalEntry> {
-        let mut entries = self.publish_notes(task, outcome.notes.clone());
-        self.versions.lock().add_files(task, &outcome.files);
-        let mut chunk = Vec::new();
-        let mut chunk_bytes = 0;
-        for file in &outcome.files {
-            chunk_bytes += file.path.len();
-            chunk.push(file.clone());
-            if chunk_bytes > MAX_ENTRY_PATH_BYTES || chunk.len() >= MAX_ENTRY_FILES {
-                entries.push(JournalEntry::FilesCommitted { task, files: std::mem::take(&mut chunk) });
-                chunk_bytes = 0;
-            }
-        }
-        entries.push(JournalEntry::FilesCommitted { task, files: chunk });
-        entries
-    }
-
-    /// Like [`Self::publish`], for notes alone.
-    pub fn publish_notes(&self, task: TaskId, notes: Vec<(LocalPath, OutputNoteKind)>) -> Vec<JournalEntry> {
-        let mut versions = self.versions.lock();
-        let notes = notes.into_iter().map(|(path, kind)| OutputNote { task, path, kind });
-        let mut entries = Vec::new();
-        for note in notes {
-            let is_new = versions.add_note(&note);
-            if is_new {
-                entries.push(JournalEntry::Output(note));
-            }
-        }
-        entries
-    }
-
-    /// Publishes a commit and writes it to the journal.
-    pub fn publish_and_journal(&self, task: TaskId, outcome: &CommitOutcome) {
-        self.journal.append_and_flush(self.publish(task, outcome), None);
     }
 
     fn temp_path_for(&self, destination: &Path) -> PathBuf {

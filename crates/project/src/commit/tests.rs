@@ -145,8 +145,9 @@ fn commit_with_concurrent_edit(edit: impl FnOnce(&Path), records: &[Vec<u8>]) ->
     };
     let committer = Committer::new(context, SharedVersionIndex::default(), &project.batch_dir);
     let task_files = TaskFiles { outputs: vec![DeclaredOutput::all_files()], ..TaskFiles::default() };
-    let changes =
-        unpack::ResultUnpacker::new(&committer, TASK, &task_files).unpack(&mut &records.concat()[..]).unwrap();
+    let changes = unpack::ResultUnpacker::new(&committer, TASK, &task_files, ContentTransfer::Copy)
+        .unpack(&mut &records.concat()[..])
+        .unwrap();
     let mut resolver = ConflictResolver::new(&committer, TASK, "task".to_owned(), &changes);
     let mut edit = Some(edit);
     for (file, planned_decision) in changes.staged_files.iter().zip(resolver.plan_all_files()) {
@@ -190,7 +191,9 @@ fn conflicting_task_of_second_output(after_first_commit: impl Fn(&Path, &Path)) 
     let committer = Committer::new(context, SharedVersionIndex::default(), &project.batch_dir);
     let task_files = TaskFiles { outputs: vec![DeclaredOutput::all_files()], ..TaskFiles::default() };
     let records = [file_records("a", b"one"), file_records("b", b"two")].concat();
-    let changes = unpack::ResultUnpacker::new(&committer, TASK, &task_files).unpack(&mut &records[..]).unwrap();
+    let changes = unpack::ResultUnpacker::new(&committer, TASK, &task_files, ContentTransfer::Copy)
+        .unpack(&mut &records[..])
+        .unwrap();
     let [output_a, output_b] = &changes.staged_files[..] else { panic!("{changes:?}") };
     let mut resolver = ConflictResolver::new(&committer, TASK, "task".to_owned(), &changes);
     let mut plan = resolver.plan_all_files();

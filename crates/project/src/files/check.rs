@@ -6,7 +6,7 @@
 //! not written to the project.
 
 use titan_config::units::human_size;
-use titan_proto::capture::{CaptureChannel, InvalidRecord, RecordSplitter};
+use titan_proto::capture::{CaptureChannel, ContentFile, InvalidRecord, RecordSplitter};
 use titan_proto::files::{
     ContentSource, FileEntry, FileEntryDecoder, FileEntryKind, InvalidFileEntry, OutputPattern, is_in_git_dir,
     parent_dirs,
@@ -73,6 +73,7 @@ pub struct OutputCheck {
     /// The path of the previous entry, if that entry was an undeclared directory. A host may send one only to report
     /// the mode of an output's parent, such as `a` for the output `a/b`, so the next entry must lie inside it.
     pending_undeclared_dir: Option<Vec<u8>>,
+    has_content_files: bool,
     first_error: Option<OutputCheckError>,
 }
 
@@ -105,6 +106,7 @@ impl OutputCheck {
             satisfied_outputs: files.outputs.iter().map(|output| files.is_synced() || output.is_optional).collect(),
             is_in_cache_section: false,
             pending_undeclared_dir: None,
+            has_content_files: false,
             first_error: None,
         })
     }
@@ -124,6 +126,11 @@ impl OutputCheck {
         if let Err(error) = result {
             self.first_error.get_or_insert(error.into());
         }
+    }
+
+    /// Returns `true` if the stream refers to files in the spool, which only a local agent may do.
+    pub fn has_content_files(&self) -> bool {
+        self.has_content_files
     }
 
     /// Finishes the check at the end of the stream. Fails if the stream was invalid, or if a declared output is
@@ -152,6 +159,14 @@ impl OutputCheck {
                     .remaining_content_bytes
                     .checked_sub(payload.len() as u64)
                     .ok_or(OutputCheckError::OversizedFile)?;
+                Ok(())
+            }
+            CaptureChannel::ContentFile => {
+                self.has_content_files = true;
+                let size_bytes = ContentFile::decode(payload)?.size_bytes;
+                if std::mem::take(&mut self.remaining_content_bytes) != size_bytes {
+                    return Err(OutputCheckError::IncompleteFile);
+                }
                 Ok(())
             }
             CaptureChannel::Entry => {

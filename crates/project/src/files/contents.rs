@@ -8,12 +8,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io::{self, Read, Seek, SeekFrom};
 use std::ops::Range;
-use std::os::unix::fs::FileExt;
-use std::path::Path;
+use std::os::unix::fs::{FileExt, MetadataExt};
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, OnceLock};
 
 use titan_manager::journal::{CommittedContent, InputVersion};
 use titan_platform::sync::lock;
+use titan_platform::timestamps;
 use titan_proto::codec;
 use titan_proto::files::{BlobId, ContentSource, FileEntry, FileEntryKind, parent_dirs};
 use titan_proto::hash::BlobHasher;
@@ -63,6 +64,31 @@ pub struct BlobSource {
     pub(crate) version_store: Option<VersionStore>,
 }
 
+/// An output with a known hash that is about to be renamed to its destination.
+#[derive(Debug)]
+pub(crate) struct WrittenFile {
+    destination: PathBuf,
+    inode_size_mtime: (u64, u64, i64),
+    blob: BlobId,
+}
+
+impl WrittenFile {
+    /// Returns `None` if a write after the rename might leave the file's modification time as it is.
+    pub(crate) fn observe(temp_path: &Path, destination: &Path, blob: BlobId) -> Option<Self> {
+        let metadata = temp_path.symlink_metadata().ok()?;
+        let is_mtime_past = mtime_ns(&metadata) < FileStamp::from_metadata(&metadata).ctime_ns;
+        is_mtime_past.then(|| Self {
+            destination: destination.to_owned(),
+            inode_size_mtime: inode_size_mtime(&metadata),
+            blob,
+        })
+    }
+}
+
+fn inode_size_mtime(metadata: &fs::Metadata) -> (u64, u64, i64) {
+    (metadata.ino(), metadata.len(), mtime_ns(metadata))
+}
+
 /// Hashes input files, and caches each hash for as long as the file is unchanged.
 #[derive(Debug)]
 pub struct InputHasher {
@@ -71,6 +97,8 @@ pub struct InputHasher {
     batch_wide_hashes: Arc<Mutex<BTreeMap<FileStamp, BlobId>>>,
     /// Hashes that only one task uses. Holds the files that could be written without a change to their [`FileStamp`].
     per_task_hashes: Mutex<BTreeMap<FileStamp, BlobId>>,
+    /// The modification times and hashes of committed outputs. Their stamps are too new to prove that they are unchanged.
+    output_hashes: Arc<Mutex<BTreeMap<FileStamp, (i64, BlobId)>>>,
     /// The hashes of earlier batches, once they are loaded.
     earlier_hashes: Arc<OnceLock<HashCache>>,
     /// Whether files are hashed even for local agents, because `--reuse` needs the hashes for the identity.
@@ -83,6 +111,7 @@ impl InputHasher {
             version_store,
             batch_wide_hashes: Arc::default(),
             per_task_hashes: Mutex::default(),
+            output_hashes: Arc::default(),
             earlier_hashes: Arc::default(),
             needs_hash_for_reuse,
         }
@@ -95,11 +124,27 @@ impl InputHasher {
         }
     }
 
+    /// Adds the hash of an output, unless it is not at its destination or has changed there.
+    pub(crate) fn add_written_file(&self, file: &WrittenFile) {
+        if let Ok(metadata) = file.destination.symlink_metadata()
+            && inode_size_mtime(&metadata) == file.inode_size_mtime
+        {
+            lock(&self.output_hashes).insert(FileStamp::from_metadata(&metadata), (mtime_ns(&metadata), file.blob));
+        }
+    }
+
+    fn find_output_hash(&self, path: &Path, stamp: FileStamp) -> Option<BlobId> {
+        let (written_ns, blob) = *lock(&self.output_hashes).get(&stamp)?;
+        let has_same_mtime = path.metadata().is_ok_and(|metadata| mtime_ns(&metadata) == written_ns);
+        (has_same_mtime && !timestamps::can_miss_writes(path)).then_some(blob)
+    }
+
     /// Returns a hasher for the inputs of one task. It shares the batch-wide hashes with `self`, and starts without
     /// per-task hashes.
     pub fn for_task(&self) -> Self {
         Self {
             batch_wide_hashes: Arc::clone(&self.batch_wide_hashes),
+            output_hashes: Arc::clone(&self.output_hashes),
             earlier_hashes: Arc::clone(&self.earlier_hashes),
             per_task_hashes: Mutex::default(),
             version_store: self.version_store.clone(),
@@ -216,7 +261,7 @@ impl InputHasher {
             return Ok(blob);
         }
         let hashes = if stamp.will_change_on_write(path) { &*self.batch_wide_hashes } else { &self.per_task_hashes };
-        let blob = hash_if_unchanged(path, stamp)?;
+        let blob = self.find_output_hash(path, stamp).map_or_else(|| hash_if_unchanged(path, stamp), Ok)?;
         lock(hashes).insert(stamp, blob);
         Ok(blob)
     }

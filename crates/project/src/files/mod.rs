@@ -43,6 +43,7 @@ pub mod project;
 pub(crate) mod version_file;
 pub(crate) mod version_index;
 
+use titan_proto::command::ReadOnlySelection;
 use titan_proto::files::TaskPath;
 use titan_spec::batch::Read;
 use titan_spec::batch::reads::{TaskChunk, updated_patterns};
@@ -57,6 +58,8 @@ pub struct TaskFiles {
     pub reads: Vec<Read>,
     /// See [`titan_spec::batch::Job::listed_reads`].
     pub listed_reads: Vec<Vec<Read>>,
+    /// Selects the read-only inputs that are declared as paths, in the task directory.
+    pub read_only: ReadOnlySelection,
     /// The files that the task is expected to write.
     pub outputs: Vec<DeclaredOutput>,
     /// The files that its script appends to.

@@ -23,7 +23,9 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use titan_proto::files::{LocalPath, TaskPath};
+use titan_manager::journal::CommittedContent;
+use titan_proto::command::ReadOnlySelection;
+use titan_proto::files::{LocalPath, OutputPattern, TaskPath};
 use titan_proto::id::TaskId;
 use titan_spec::batch::{Batch, Read};
 use titan_spec::paths::{DeclaredInput, InputKind, printable_path};
@@ -36,6 +38,9 @@ use hidden::{EarlierRuns, HiddenFiles};
 use inherited::{InheritedFiles, newest_version};
 use named::{NamedFileWatch, NamedFiles};
 use project_changes::ProjectChanges;
+
+/// The list of a task's read-only inputs must fit in its start message. Any further outputs of other jobs are copied.
+const MAX_READ_ONLY_LIST_BYTES: usize = 512 << 10;
 
 /// Where a task finds a file.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -202,6 +207,29 @@ impl ReadResolver {
         }
         self.add_named_files(task, task_files, &mut resolved);
         Ok(resolved)
+    }
+
+    /// Selects a task's read-only inputs in its directory.
+    pub(crate) fn list_read_only(
+        &self,
+        task: TaskId,
+        files: &TaskFiles,
+        resolved: &ResolvedReads,
+    ) -> ReadOnlySelection {
+        let job_names = &self.earlier_runs.job(task.job).read_only.jobs;
+        let mut selection = files.read_only.clone();
+        let mut total_bytes = 0;
+        for (place, file) in &resolved.files {
+            if let (Place::Own(path), Source::Produced(version)) = (place, &file.source)
+                && matches!(version.content, CommittedContent::File(_) | CommittedContent::UnchangedInput(_))
+                && job_names.contains(&self.earlier_runs.job(version.task.job).name)
+                && total_bytes < MAX_READ_ONLY_LIST_BYTES
+            {
+                total_bytes += path.len() + size_of::<OutputPattern>();
+                selection.patterns.push(OutputPattern { text: path.to_vec(), is_glob: false });
+            }
+        }
+        selection
     }
 
     /// Returns `true` if a task that runs in the project may have changed `version` before `task` reads it.

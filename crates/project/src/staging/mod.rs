@@ -10,7 +10,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use titan_platform::sync::lock;
-use titan_proto::command::{CHECKPOINT_ARCHIVE_PATH, VERSION_STORE_PATH};
+use titan_proto::command::{CHECKPOINT_ARCHIVE_PATH, ReadOnlySelection, VERSION_STORE_PATH};
 use titan_proto::files::{BlobId, CACHE_REQUEST_PATH, FileEntry, FileEntryKind, FileSetId, LocalPath, TaskPath};
 use titan_proto::id::{AttemptId, Epoch, JobId, TaskId};
 use titan_spec::batch::file_lists::InputLists;
@@ -82,6 +82,7 @@ struct TaskListings {
     shared: Option<FileSet>,
     own: InputListing,
     input_lists: InputLists,
+    read_only: ReadOnlySelection,
 }
 
 /// The inputs of an attempt.
@@ -90,6 +91,8 @@ pub struct StagedInputs {
     pub file_sets: Vec<FileSet>,
     /// The paths for `{inputs}`. Empty if the job does not use that placeholder.
     pub lists: InputLists,
+    /// Selects the read-only inputs in the task directory.
+    pub read_only: ReadOnlySelection,
 }
 
 impl Purpose<'_> {
@@ -156,13 +159,13 @@ impl InputStager {
         attempt: &Attempt,
         signature: Option<&mut TaskSignature>,
     ) -> Result<StagedInputs, InputError> {
-        let TaskListings { shared, mut own, input_lists } =
+        let TaskListings { shared, mut own, input_lists, read_only } =
             self.list_and_sign(task, files, Purpose::Attempt(attempt), signature)?;
         own.digests = Vec::new();
         own.move_implied_directories_to_entries(shared.as_ref().map(|(_, listing)| &**listing));
         self.add_reserved_entries(task, files, attempt, &mut own)?;
         let own = (!own.entries.is_empty()).then(|| (FileSetId::Attempt(attempt.id), Arc::new(own)));
-        Ok(StagedInputs { file_sets: shared.into_iter().chain(own).collect(), lists: input_lists })
+        Ok(StagedInputs { file_sets: shared.into_iter().chain(own).collect(), lists: input_lists, read_only })
     }
 
     fn list_and_sign(
@@ -189,7 +192,7 @@ impl InputStager {
             }
             signature.add_reads(&resolved);
         }
-        Ok(TaskListings { shared, own, input_lists })
+        Ok(TaskListings { shared, own, input_lists, read_only: self.resolver.list_read_only(task, files, &resolved) })
     }
 
     fn list_shared(&self, job: JobId, is_local: bool) -> Result<FileSet, InputError> {

@@ -1,11 +1,14 @@
 //! The files that a job's tasks read: their inputs and their stdin.
 
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
 use titan_config::as_text;
 use titan_config::templates::Template;
 use titan_config::values::split::SplitRules;
+use titan_proto::command::ReadOnlySelection;
+use titan_proto::files::OutputPattern;
 use titan_proto::id::JobId;
 
 use super::path_template::PathTemplate;
@@ -83,6 +86,44 @@ impl InputSpec {
                 }])
             }
         }
+    }
+}
+
+/// Those of a job's inputs that its tasks promise not to change, so that all tasks of a host can share one copy.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ReadOnlyInputs {
+    /// The declarations that name paths.
+    pub paths: Vec<InputSpec>,
+    /// The names of the jobs whose outputs are read-only.
+    pub jobs: BTreeSet<String>,
+}
+
+impl ReadOnlyInputs {
+    /// Selects a task's read-only `paths` in its task directory. `inputs` are all of its job's.
+    pub fn select(
+        &self,
+        inputs: &[InputSpec],
+        values: &[Vec<u8>],
+        number: u64,
+        project: &ProjectDir,
+    ) -> ReadOnlySelection {
+        if self.paths.is_empty() && self.jobs.is_empty() {
+            return ReadOnlySelection::default();
+        }
+        let mut writable = inputs.to_vec();
+        for path in &self.paths {
+            if let Some(index) = writable.iter().position(|input| input == path) {
+                writable.remove(index);
+            }
+        }
+        let to_patterns = |inputs: &[InputSpec]| {
+            // An invalid path fails the task when its reads are determined.
+            let inputs = inputs.iter().flat_map(|input| input.expand(values, number, project)).flatten();
+            inputs
+                .map(|input| OutputPattern { text: input.task_path().into(), is_glob: input.pattern.is_glob() })
+                .collect()
+        };
+        ReadOnlySelection { patterns: to_patterns(&self.paths), writable: to_patterns(&writable) }
     }
 }
 

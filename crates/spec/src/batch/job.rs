@@ -25,7 +25,7 @@ use super::env_vars::EnvVar;
 use super::environment::PackageEnvironment;
 use super::file_lists::InputLists;
 use super::file_query::FileQuery;
-use super::input::{InputSpec, StdinSpec};
+use super::input::{InputSpec, ReadOnlyInputs, StdinSpec};
 use super::limits::Limits;
 use super::lists::ValueLists;
 use super::path_template::PathTemplate;
@@ -59,6 +59,8 @@ pub struct Job {
     pub values: JobValues,
     /// Files that are uploaded for each task.
     pub inputs: Vec<InputSpec>,
+    /// Since batch format 7.
+    pub read_only: ReadOnlyInputs,
     /// Files that each task must produce. A task fails if one is missing that is not optional.
     pub outputs: Vec<PathTemplate>,
     /// The indexes of the `outputs` that are downloaded even if the task fails. Since batch format 7.

@@ -72,7 +72,7 @@ pub use builder::{GpuAmount, JobBuilder};
 pub use earlier_outputs::EarlierOutputs;
 pub use environment::{PackageEnvironment, VenvSource};
 pub use host_request::{ClusterFileOrigin, StoredHostRequest};
-pub use input::{InputSpec, StdinSpec};
+pub use input::{InputSpec, ReadOnlyInputs, StdinSpec};
 pub use job::{Checkpoint, DerivedFacts, Job, JobValues, ProjectSync, ReusePolicy, RunSpec, Workdir};
 pub use limits::{LimitTemplates, Limits};
 pub use lists::{ListSource, ListSourceKind, ValueLists};

@@ -12,12 +12,12 @@ use toml::de::DeValue;
 
 use super::job::JobReader;
 use crate::batch::env_vars::EnvVar;
-use crate::batch::{InputSpec, PathTemplate, RunSpec};
+use crate::batch::{InputSpec, PathTemplate, ReadOnlyInputs, RunSpec};
 
 const INPUT_SCHEMA: SectionSchema = SectionSchema {
     name: "an input",
-    keys: &["path", "from", "to", "optional", "job", "by", "when"],
-    suggestions: &[("file", "path")],
+    keys: &["path", "from", "to", "optional", "read_only", "job", "by", "when"],
+    suggestions: &[("file", "path"), ("readonly", "read_only"), ("shared", "read_only")],
 };
 const OUTPUT_SCHEMA: SectionSchema =
     SectionSchema { name: "an output", keys: &["path", "optional", "always"], suggestions: &[("file", "path")] };
@@ -29,23 +29,25 @@ const DEPENDENCY_SCHEMA: SectionSchema = SectionSchema {
 };
 
 impl JobReader<'_, '_, '_> {
-    pub(super) fn read_inputs(&mut self) -> Vec<InputSpec> {
-        let Some(value) = self.section.value("inputs") else { return Vec::new() };
+    pub(super) fn read_inputs(&mut self) -> (Vec<InputSpec>, ReadOnlyInputs) {
+        let Some(value) = self.section.value("inputs") else { return Default::default() };
         let Some(items) = value.get_ref().as_array() else {
             let hint = array_hint(value.get_ref(), &[',']).unwrap_or_else(|| "use [\"FILE\", …]".to_owned());
             self.section.reject_value("inputs", "inputs must be an array", hint);
-            return Vec::new();
+            return Default::default();
         };
-        items.iter().filter_map(|item| self.read_input(item)).collect()
+        let mut read_only = ReadOnlyInputs::default();
+        (items.iter().filter_map(|item| self.read_input(item, &mut read_only)).collect(), read_only)
     }
 
-    fn read_input(&mut self, item: &Spanned<DeValue<'_>>) -> Option<InputSpec> {
+    fn read_input(&mut self, item: &Spanned<DeValue<'_>>, read_only: &mut ReadOnlyInputs) -> Option<InputSpec> {
         match item.get_ref() {
             DeValue::String(text) => self.parse_path(text, item.span()).map(|path| InputSpec::Path(path.into())),
             DeValue::Table(_) => {
                 let mut table = SectionReader::open_value(&INPUT_SCHEMA, item, self.section.errors())?;
                 let path = table.string("path");
                 let is_optional = table.boolean("optional") == Some(true);
+                let is_read_only = table.boolean("read_only") == Some(true);
                 let from = table.string("from");
                 let to = table.string("to");
                 let job_name = table.string("job");
@@ -54,7 +56,7 @@ impl JobReader<'_, '_, '_> {
                 if job_name.is_none() && table.has_key("when") {
                     table.reject_value("when", "when has no effect without job", "remove this key");
                 }
-                match (path, from, to, job_name) {
+                let input = match (path, from, to, job_name.clone()) {
                     (Some(path), None, None, None) if by.is_empty() => Some(InputSpec::Path(PathTemplate {
                         template: self.parse_path(&path, item.span())?,
                         is_optional,
@@ -83,7 +85,13 @@ impl JobReader<'_, '_, '_> {
                         self.report(item.span(), INVALID_INPUT, "");
                         None
                     }
+                }?;
+                if is_read_only && let Some(job_name) = job_name {
+                    read_only.jobs.insert(job_name);
+                } else if is_read_only {
+                    read_only.paths.push(input.clone());
                 }
+                Some(input)
             }
             _ => {
                 self.report(item.span(), INVALID_INPUT, "");

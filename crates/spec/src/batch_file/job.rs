@@ -118,7 +118,7 @@ pub(super) fn read<'t>(
     job.script_rules =
         reader.script_rules(if job.script_text().is_some() { ScriptRules::StrictBash } else { ScriptRules::Sh });
     job.is_persistent = reader.section.boolean("persistent") == Some(true);
-    job.inputs = reader.read_inputs();
+    (job.inputs, job.read_only) = reader.read_inputs();
     (job.outputs, job.always_outputs) = reader.read_outputs();
     job.is_local = reader.section.boolean("local") == Some(true);
     // The consumers are known only once all jobs are read.

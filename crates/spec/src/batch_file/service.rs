@@ -157,7 +157,7 @@ pub(super) fn read<'t>(
     let mut reader = file.reader(section, TemplateScope { columns, current_service_ports, ..TemplateScope::default() });
     let mut spans = reader.collect_spans(&SERVICE_SCHEMA);
     let run = reader.read_run_spec().unwrap_or_default();
-    let inputs = reader.read_inputs();
+    let (inputs, read_only) = reader.read_inputs();
     let (outputs, _) = reader.read_outputs();
     let env = reader.read_env(&settings);
     let workdir = reader.read_workdir(&settings);
@@ -189,6 +189,7 @@ pub(super) fn read<'t>(
             selected_positions: Vec::new(),
         }),
         inputs,
+        read_only,
         outputs,
         env,
         interpreter: settings.builder.job.interpreter,

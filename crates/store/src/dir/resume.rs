@@ -107,8 +107,17 @@ impl BatchDir {
         for task in recovered.partially_reused_tasks() {
             self.reopen_task(recovered, task);
         }
+        spool.remove_corrupt_content_files();
         for result in recovered.required_results() {
             match spool.verify_and_sync(result.task, result.summary) {
+                Ok(())
+                    if result.is_uncommitted
+                        && !result.is_kernel_result
+                        && spool.lacks_content_files(result.task)? =>
+                {
+                    spool.remove(result.task);
+                    self.reopen_task(recovered, result.task);
+                }
                 Ok(()) => {}
                 Err(StoredResultError::Missing) => self.reopen_task(recovered, result.task),
                 Err(_) if !result.is_synced || result.is_kernel_result => {

@@ -20,6 +20,7 @@ use std::time::Duration;
 use titan_manager::journal::{JournalEntry, JournalError};
 use titan_proto::id::AttemptId;
 use titan_system::System;
+use titan_wal::SyncUrgency;
 use tokio::sync::watch;
 
 pub(super) use wal::JOURNAL_FAILED_MARKER;
@@ -56,6 +57,9 @@ pub trait BatchLog: Send + Sync + Debug {
 
     /// Starts committing all buffered entries. Returns their position, or `None` if the log has failed.
     fn flush(&self) -> Option<u64>;
+
+    /// Sets how long a commit may be delayed, so that it covers more entries.
+    fn set_urgency(&self, _urgency: SyncUrgency) {}
 
     /// Commits all buffered entries, blocking the calling thread. Only local logs support this.
     fn sync(&self) -> io::Result<()>;
@@ -118,6 +122,11 @@ impl BatchJournal {
     /// then has the error.
     pub fn flush(&self) -> bool {
         self.0.flush().is_some()
+    }
+
+    /// See [`BatchLog::set_urgency`].
+    pub fn set_urgency(&self, urgency: SyncUrgency) {
+        self.0.set_urgency(urgency);
     }
 
     /// Waits until all appended entries are committed.

@@ -12,7 +12,7 @@ use titan_fs::sync::{sync, sync_files, sync_parent_dirs};
 use titan_manager::journal::{self, JournalEntry, JournalError};
 use titan_platform::sync::lock;
 use titan_system::System;
-use titan_wal::{GroupCommit, WalStorage};
+use titan_wal::{GroupCommit, SyncUrgency, WalStorage};
 use tokio::sync::{mpsc, watch};
 
 use super::damage::LengthRecorder;
@@ -33,6 +33,7 @@ pub(super) struct LocalLog {
     /// synced.
     sync_lock: Mutex<()>,
     length_recorder: LengthRecorder,
+    urgency: Mutex<SyncUrgency>,
     /// Wakes the sync thread.
     wake_sender: mpsc::Sender<()>,
     commit_sender: watch::Sender<CommitStatus>,
@@ -78,6 +79,7 @@ impl LocalLog {
             writer,
             sync_lock,
             length_recorder,
+            urgency: Mutex::default(),
             wake_sender,
             commit_sender,
             commit_receiver,
@@ -150,6 +152,10 @@ impl BatchLog for LocalLog {
         end_offset
     }
 
+    fn set_urgency(&self, urgency: SyncUrgency) {
+        *lock(&self.urgency) = urgency;
+    }
+
     fn sync(&self) -> io::Result<()> {
         let _sync_guard = lock(&self.sync_lock);
         let mut writer = lock(&self.writer);
@@ -197,7 +203,8 @@ async fn run_sync_loop(system: Arc<dyn System>, log: Weak<LocalLog>, mut wake_re
     let mut group_commit = GroupCommit::new(system.uptime());
     while wake_receiver.recv().await.is_some() {
         inject_in_thread();
-        if let Some(delay) = group_commit.next_sync_delay(system.uptime()) {
+        let urgency = || guard.0.upgrade().map_or(SyncUrgency::High, |log| *lock(&log.urgency));
+        for delay in group_commit.delays(system.uptime(), urgency) {
             system.sleep(delay).await;
         }
         // The sync below also covers flushes that happened during the delay, so drop their wake-up.

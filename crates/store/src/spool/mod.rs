@@ -5,7 +5,10 @@
 //! Small results share pack files ([`packs`]). A large result has its own file, which is named after its attempt at
 //! first and renamed after its task when assigned. Only the first few kilobytes of an incoming result are held in
 //! memory. [`retained_output`] keeps stdout and stderr for `titan logs` after a result has left the spool.
+//! Large output files are stored beside their result ([`content_files`]).
 
+pub mod content_files;
+mod extract;
 mod packs;
 pub mod retained_output;
 pub mod writer;
@@ -47,7 +50,7 @@ const UNASSIGNED_SUFFIX: &str = ".part";
 /// On-disk storage for task results. Clones share the same state.
 #[derive(Debug, Clone)]
 pub struct Spool {
-    pub(crate) dir: PathBuf,
+    pub dir: PathBuf,
     packs: Arc<Mutex<PackStore>>,
     retained: Arc<RetainedOutput>,
 }
@@ -191,8 +194,12 @@ impl Spool {
                 }
             }
         }
-        if (total_bytes, crc.finalize()) != (summary.size_bytes, summary.crc) {
-            return Err(StoredResultError::Corrupt);
+        let expected = (summary.size_bytes, summary.crc);
+        if (total_bytes, crc.finalize()) != expected {
+            result.rewind()?;
+            if !self.measure_inline_form(&mut result).is_ok_and(|form| (form.size_bytes, form.crc) == expected) {
+                return Err(StoredResultError::Corrupt);
+            }
         }
         match result {
             StoredResult::InMemory(_) => Ok(self.packs().sync(task)?),
@@ -264,6 +271,7 @@ impl Spool {
             self.retain_discarded(attempt, StoredResult::OnDisk(file));
         }
         let _ = fs::remove_file(path);
+        self.remove_content_files(attempt);
     }
 
     /// Returns the tasks whose results are stored in their own files.
@@ -306,8 +314,9 @@ impl Spool {
         if retains_output && let Ok(Some(result)) = self.open_attempt_result(attempt) {
             self.retain_discarded(attempt, result);
         }
-        if !self.packs().discard(attempt) {
-            let _ = fs::remove_file(self.attempt_file_path(attempt));
+        let was_packed = self.packs().discard(attempt);
+        if was_packed || fs::remove_file(self.attempt_file_path(attempt)).is_ok() {
+            self.remove_content_files(attempt);
         }
     }
 

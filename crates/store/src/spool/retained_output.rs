@@ -87,6 +87,12 @@ impl Spool {
     /// Removes a task's result, and retains its output as far as the budget allows. `attempt` is the attempt that
     /// produced the result, if it is known.
     pub fn remove_and_retain(&self, task: TaskId, attempt: Option<AttemptId>, class: OutputClass) {
+        // The commit of a completed task has removed its content files.
+        if class != OutputClass::Completed
+            && let Some(attempt) = attempt
+        {
+            self.remove_content_files(attempt);
+        }
         let retains_output = self.packs().retains_output;
         if retains_output && let Some(limit_bytes) = self.retained.stream_limit_bytes(class) {
             let packed_bytes = self.packs().release_task_result(task, /* should_retain */ true);

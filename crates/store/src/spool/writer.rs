@@ -8,9 +8,11 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::PathBuf;
 
 use titan_fs::error_with_path;
+use titan_proto::capture::InvalidRecord;
 use titan_proto::id::AttemptId;
 use titan_proto::message::ResultSummary;
 
+use super::extract::{ContentExtractor, ExtractError};
 use super::packs::MAX_SMALL_RESULT_BYTES;
 use super::{READ_BUFFER_BYTES, Spool, StoredResult};
 use crate::incremental_sync::IncrementalSyncFile;
@@ -22,6 +24,8 @@ pub enum SpoolError {
     TooManyResults,
     #[error("received a result that exceeds the limit of {0} bytes")]
     TooLarge(u64),
+    #[error(transparent)]
+    Malformed(InvalidRecord),
     #[error("{}: {source}", path.display())]
     Storage { path: PathBuf, source: io::Error },
 }
@@ -40,6 +44,7 @@ pub struct SpoolWriter {
     partial_results: BTreeMap<AttemptId, PartialResult>,
     /// Attempts with buffered bytes that have not been written to a file.
     unflushed_attempts: BTreeSet<AttemptId>,
+    extractors: BTreeMap<AttemptId, ContentExtractor>,
     max_result_bytes: u64,
     max_partial_results: usize,
 }
@@ -49,7 +54,9 @@ pub struct SpoolWriter {
 struct PartialResult {
     received_bytes: u64,
     crc: crc32fast::Hasher,
-    /// All bytes received so far, while the result is small. Empty once the result is large.
+    /// The length without the content files.
+    stored_bytes: u64,
+    /// All bytes stored so far, while the result is small. Empty once the result is large.
     buffer: Vec<u8>,
     /// The result's file, or `None` while the result is only in memory.
     file: Option<IncrementalSyncFile>,
@@ -63,9 +70,19 @@ impl SpoolWriter {
             spool,
             partial_results: BTreeMap::new(),
             unflushed_attempts: BTreeSet::new(),
+            extractors: BTreeMap::new(),
             max_result_bytes,
             max_partial_results,
         }
+    }
+
+    pub fn spool(&self) -> &Spool {
+        &self.spool
+    }
+
+    /// Stores the large outputs of a command in content files. None of its result may have been received yet.
+    pub fn extract_content_files(&mut self, attempt: AttemptId) {
+        self.extractors.insert(attempt, ContentExtractor::new(attempt));
     }
 
     /// Appends to an attempt's result. A small result may be buffered in memory until [`SpoolWriter::flush`].
@@ -80,9 +97,17 @@ impl SpoolWriter {
         }
         partial.crc.update(data);
         partial.received_bytes += data.len() as u64;
+        let extracted = self.extractors.get_mut(&attempt).map(|extractor| extractor.push(&self.spool, data));
+        let extracted = match extracted.transpose() {
+            Ok(extracted) => extracted,
+            Err(ExtractError::Malformed(error)) => return Err(SpoolError::Malformed(error)),
+            Err(ExtractError::Storage(cause)) => return Err(self.storage_error(attempt, cause)),
+        };
+        let data = extracted.as_deref().unwrap_or(data);
+        partial.stored_bytes += data.len() as u64;
         let result = match partial.write_error.take() {
             Some(write_error) => Err(write_error),
-            None if partial.received_bytes <= MAX_SMALL_RESULT_BYTES as u64 => {
+            None if partial.stored_bytes <= MAX_SMALL_RESULT_BYTES as u64 => {
                 partial.buffer.extend_from_slice(data);
                 self.unflushed_attempts.insert(attempt);
                 Ok(())
@@ -123,7 +148,8 @@ impl SpoolWriter {
         }
         let path = self.spool.attempt_file_path(attempt);
         let not_found = || error_with_path(&path, &io::Error::from(io::ErrorKind::NotFound));
-        let mut partial = PartialResult { received_bytes: spooled_bytes, ..PartialResult::default() };
+        let mut partial =
+            PartialResult { received_bytes: spooled_bytes, stored_bytes: spooled_bytes, ..PartialResult::default() };
         let mut stored_result = self.spool.open_attempt_result(attempt)?.ok_or_else(not_found)?;
         let mut remaining_bytes = spooled_bytes;
         let mut buffer = vec![0; READ_BUFFER_BYTES];
@@ -156,6 +182,7 @@ impl SpoolWriter {
     /// Completes a result. Returns `false` if its length or CRC does not match `summary`.
     pub fn finish(&mut self, attempt: AttemptId, summary: ResultSummary) -> Result<bool, SpoolError> {
         self.unflushed_attempts.remove(&attempt);
+        self.extractors.remove(&attempt);
         let Some(partial) = self.partial_results.remove(&attempt) else {
             return Ok(summary.size_bytes == 0 && summary.crc == crc32fast::hash(b""));
         };
@@ -217,7 +244,9 @@ impl SpoolWriter {
 
     /// Discards the partial result of an attempt whose output will not be used.
     pub fn abandon(&mut self, attempt: AttemptId) {
+        self.extractors.remove(&attempt);
         let Some(partial) = self.partial_results.remove(&attempt) else { return };
+        self.spool.remove_content_files(attempt);
         if partial.file.is_some() {
             self.spool.discard(attempt);
         }

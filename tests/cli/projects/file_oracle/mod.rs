@@ -3,7 +3,7 @@
 //! same tasks sequentially with `sh`, and `git` determines which files belong to the project.
 //!
 //! `TITAN_FILE_SEEDS=FROM..TO` selects the seeds. Task directories are on disk for even seeds, and on tmpfs for odd
-//! seeds.
+//! seeds. The even seeds run a second time with the project on tmpfs.
 //!
 //! - [`scenario`]: generates a scenario from a seed.
 //! - [`run`]: runs a scenario and collects the results.
@@ -42,7 +42,7 @@ fn selected_seeds() -> Range<u64> {
 
 /// Runs and checks the scenario of each selected seed with this parity. Task directories are created below
 /// `scratch_parent_dir`.
-fn check_seeds(parity: SeedParity, scratch_parent_dir: &Path) {
+fn check_seeds(parity: SeedParity, scratch_parent_dir: &Path, new_env: impl Fn() -> TestEnv) {
     if !require_programs(&["git", scenario::PYTHON]) {
         return;
     }
@@ -52,7 +52,7 @@ fn check_seeds(parity: SeedParity, scratch_parent_dir: &Path) {
         selected_seeds().filter(|seed| seed % 2 == parity as u64).collect::<Vec<_>>().chunks(SEEDS_PER_HOME)
     {
         let scratch_dir = tempfile::tempdir_in(scratch_parent_dir).unwrap();
-        let env = TestEnv::new();
+        let env = new_env();
         write_shell_cluster(&env, &["alpha", "beta"], /* slots */ 1);
         for seed in seed_chunk {
             println!("seed {seed}");
@@ -70,12 +70,19 @@ fn check_seeds(parity: SeedParity, scratch_parent_dir: &Path) {
 
 #[test]
 fn tasks_on_disk_match_local_run() {
-    check_seeds(SeedParity::Even, Path::new("/var/tmp"));
+    check_seeds(SeedParity::Even, Path::new("/var/tmp"), TestEnv::new);
 }
 
 #[test]
 fn tasks_on_tmpfs_match_local_run() {
     if require(tempfile::tempdir_in("/dev/shm").is_ok(), "a writable /dev/shm") {
-        check_seeds(SeedParity::Odd, Path::new("/dev/shm"));
+        check_seeds(SeedParity::Odd, Path::new("/dev/shm"), TestEnv::new);
+    }
+}
+
+#[test]
+fn project_on_another_file_system_matches_local_run() {
+    if require(tempfile::tempdir_in("/dev/shm").is_ok(), "a writable /dev/shm") {
+        check_seeds(SeedParity::Even, Path::new("/var/tmp"), || TestEnv::with_work_dir_in(Path::new("/dev/shm")));
     }
 }

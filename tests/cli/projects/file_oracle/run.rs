@@ -7,7 +7,7 @@ use std::path::Path;
 use serde_json::Value;
 use titan_tests::test_env::TestEnv;
 
-use super::scenario::{FileScenario, Location, ScenarioMode, ScenarioTask};
+use super::scenario::{CONSTANT_FILE, FileScenario, Location, ScenarioMode, ScenarioTask};
 use super::tree::{self, FileTree};
 
 /// The observable results of running a scenario with titan.
@@ -168,7 +168,10 @@ fn instrument_script(task: &ScenarioTask, fails_first_attempt: bool) -> String {
         .local_edit
         .map(|file| format!("(cd $CONTROL/../p; mkdir -p \"$(dirname '{file}')\"; echo edit {name} >> '{file}')"))
         .unwrap_or_default();
-    format!(
-        "exec 2> /dev/null\n{fail_once}\ncp -a . $CONTROL/{name}.before\n{edit_project}\n{script}cp -a . $CONTROL/{name}.after\n"
-    )
+    // A read-only input is a symlink, which must lead to the right file.
+    let [before, after] = ["before", "after"].map(|time| {
+        let copy = format!("$CONTROL/{name}.{time}");
+        format!("cp -a . {copy}; cp -pL --remove-destination {CONSTANT_FILE} {copy}/{CONSTANT_FILE}")
+    });
+    format!("exec 2> /dev/null\n{fail_once}\n{before}\n{edit_project}\n{script}{after}\n")
 }

@@ -20,8 +20,8 @@ const SYMLINK_ALIASES: [(&str, &str); 2] = [("w/link", "w/a"), ("w/alias/e", "w/
 pub(super) const DATABASE_FILES: [&str; 2] = ["w/x.db", "w/x.db-wal"];
 /// A symlink that tasks create or point to a new target.
 const LATEST_SYMLINK: &str = "w/latest";
-/// A file that no task changes, and that no output matches.
-const CONSTANT_FILE: &str = "w/Constant";
+/// A file that no task changes, and that no output matches. Some jobs declare it read-only.
+pub(super) const CONSTANT_FILE: &str = "w/Constant";
 /// A directory that never contains files.
 const EMPTY_DIR: &str = "w/empty";
 
@@ -122,7 +122,8 @@ impl FileScenario {
                 .join(", ");
             let job_keys = format!(
                 "name = 'j{job_index}'\narray = {{ row = {{ table = '../c/sheet.csv' }} }}\nafter = [{after_entries}]\n\
-                 inputs = [{{ path = '{{p}}/{{extra}}', optional = true }}]"
+                 inputs = [{{ path = '{{p}}/{{extra}}', optional = true, read_only = {} }}]",
+                rng.percent_chance(50)
             );
             let file_keys = if is_synced {
                 "sync = true".to_owned()
@@ -214,7 +215,9 @@ fn generate_setup_script(rng: &mut SeededRng) -> String {
     let mut tracked_files = ".gitignore".to_owned();
     for file in FILES.iter().filter(|file| !file.contains("new")) {
         if rng.percent_chance(65) {
-            writeln!(script, "echo 'initial {file}' > '{file}'").unwrap();
+            // Large files are moved instead of copied: from 16 KiB on locally, and from 256 KiB on from a host.
+            let padding = rng.pick(&[0, 0, 0, 20_000, 270_000]);
+            writeln!(script, "printf 'initial {file}%{padding}s\\n' '' > '{file}'").unwrap();
             tracked_files.extend(rng.percent_chance(60).then(|| format!(" '{file}'")));
         }
     }

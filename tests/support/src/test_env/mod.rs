@@ -51,6 +51,8 @@ pub const TERMINAL_COLUMNS: &str = "100";
 #[derive(Debug)]
 pub struct TestEnv {
     root: TempDir,
+    /// Replaces the working directory in `root`.
+    other_work_dir: Option<tempfile::TempDir>,
 }
 
 impl Default for TestEnv {
@@ -82,13 +84,24 @@ impl TestEnv {
         // Titan reports resolved paths, and on macOS the temporary directory is behind a symlink.
         let parent = std::env::temp_dir().canonicalize().expect("the temporary directory exists");
         let root = tempfile::Builder::new().prefix("desk-").tempdir_in(parent).expect("failed to create a directory");
-        let env = Self { root };
+        let env = Self { root, other_work_dir: None };
         for name in ["home", "work", "run", "tmp"] {
             fs::create_dir(env.root.path().join(name)).expect("failed to create a directory");
         }
         let private_mode = fs::Permissions::from_mode(0o700);
         fs::set_permissions(env.root.path().join("run"), private_mode).expect("failed to set permissions");
         env
+    }
+
+    /// Like [`Self::new`], with the working directory in `parent`, which may be on another file system.
+    pub fn with_work_dir_in(parent: &Path) -> Self {
+        let mut env = Self::new();
+        env.other_work_dir = Some(tempfile::tempdir_in(parent).expect("failed to create a directory"));
+        env
+    }
+
+    fn work_dir(&self) -> PathBuf {
+        self.other_work_dir.as_ref().map_or_else(|| self.root.path().join("work"), |dir| dir.path().to_owned())
     }
 
     /// Returns the path of the home directory.
@@ -98,7 +111,7 @@ impl TestEnv {
 
     /// Returns the path of `name` in the working directory.
     pub fn path(&self, name: &str) -> PathBuf {
-        self.root.path().join("work").join(name)
+        self.work_dir().join(name)
     }
 
     /// Writes a file in the working directory, creating parent directories as needed, and returns its path.
@@ -136,7 +149,7 @@ impl TestEnv {
             .env("COLUMNS", TERMINAL_COLUMNS)
             .env("LANG", "C.UTF-8")
             .env("titan", titan_path())
-            .current_dir(root.join("work"))
+            .current_dir(self.work_dir())
             .stdin(Stdio::null());
         command
     }

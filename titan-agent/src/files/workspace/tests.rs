@@ -63,7 +63,7 @@ fn scan_reports_changes_and_reset_with_sync_reverts_them() {
     ] {
         let mut fixture = WorkspaceFixture::new();
         let shared_inputs = fixture.entries(&PROJECT_FILES);
-        fixture.workspace.sync_shared_inputs(&shared_inputs, &[]).unwrap();
+        fixture.workspace.sync_shared_inputs(&shared_inputs, &[], &[]).unwrap();
         let original_snapshot = fixture.snapshot();
         let task_inputs = fixture.entries(&[("in/own", "O"), ("pkg/b.py", "replaced")]);
         fixture.workspace.add_task_inputs(&task_inputs, &[b"results".to_vec()], &[]).unwrap();
@@ -77,7 +77,7 @@ fn scan_reports_changes_and_reset_with_sync_reverts_them() {
             .collect();
         assert_eq!(paths, expected_paths, "{script}");
         assert!(fixture.workspace.reset(&changes), "{script}");
-        fixture.workspace.sync_shared_inputs(&shared_inputs, &[]).unwrap();
+        fixture.workspace.sync_shared_inputs(&shared_inputs, &[], &[]).unwrap();
         assert_eq!(fixture.snapshot(), original_snapshot, "{script}");
     }
 }
@@ -85,12 +85,16 @@ fn scan_reports_changes_and_reset_with_sync_reverts_them() {
 #[test]
 fn switching_inputs_copies_only_changed_files() {
     let mut fixture = WorkspaceFixture::new();
-    fixture.workspace.sync_shared_inputs(&fixture.entries(&PROJECT_FILES), &[]).unwrap();
+    fixture.workspace.sync_shared_inputs(&fixture.entries(&PROJECT_FILES), &[], &[]).unwrap();
     // `pkg/b.py` is the last entry of both input sets. An unchanged stamp shows that it was not copied again.
     let original_stamp = fixture.workspace.shared_stamps[4];
     fixture
         .workspace
-        .sync_shared_inputs(&fixture.entries(&[("a.py", "Z"), ("empty", "E"), ("pkg/", ""), ("pkg/b.py", "B")]), &[])
+        .sync_shared_inputs(
+            &fixture.entries(&[("a.py", "Z"), ("empty", "E"), ("pkg/", ""), ("pkg/b.py", "B")]),
+            &[],
+            &[],
+        )
         .unwrap();
     assert_eq!(fixture.run_shell("find . | sort | xargs; cat a.py empty"), ". ./a.py ./empty ./pkg ./pkg/b.py\nZE");
     assert_eq!(fixture.workspace.shared_stamps[3], original_stamp);
@@ -103,7 +107,7 @@ fn modified_source_is_rejected() {
     // Overwrite the source file, which is next to the workspace and named after its hash.
     fixture.run_shell("for source in ../????????*; do printf Z > $source; done");
     assert!(
-        matches!(fixture.workspace.sync_shared_inputs(&shared_inputs, &[]), Err(MaterializeError::HashMismatch { path }) if path == b"a.py")
+        matches!(fixture.workspace.sync_shared_inputs(&shared_inputs, &[], &[]), Err(MaterializeError::HashMismatch { path }) if path == b"a.py")
     );
 }
 
@@ -115,7 +119,11 @@ fn input_is_not_written_through_escaping_symlink() {
     let kind = FileEntryKind::Symlink { target: outside_dir.as_os_str().as_bytes().to_vec() };
     fixture
         .workspace
-        .sync_shared_inputs(&Arc::new(vec![FileEntry { path: b"data".to_vec(), mode: 0o777, mtime_ns: 0, kind }]), &[])
+        .sync_shared_inputs(
+            &Arc::new(vec![FileEntry { path: b"data".to_vec(), mode: 0o777, mtime_ns: 0, kind }]),
+            &[],
+            &[],
+        )
         .unwrap();
     fixture.workspace.add_task_inputs(&fixture.entries(&[("data/x", "X")]), &[], &[]).unwrap();
     assert_eq!((fixture.run_shell("cat data/x"), fs::read_dir(outside_dir).unwrap().count()), ("X".to_owned(), 0));
@@ -125,7 +133,7 @@ fn input_is_not_written_through_escaping_symlink() {
 fn removal_hides_shared_input_from_one_task_only() {
     let mut fixture = WorkspaceFixture::new();
     let shared_inputs = fixture.entries(&PROJECT_FILES);
-    fixture.workspace.sync_shared_inputs(&shared_inputs, &[]).unwrap();
+    fixture.workspace.sync_shared_inputs(&shared_inputs, &[], &[]).unwrap();
     let original_snapshot = fixture.snapshot();
     let removals = ["deep", "pkg", "pkg/b.py"].map(|path| FileEntry::directory(path.into()).into_removal());
     fixture.workspace.add_task_inputs(&removals, &[], &[]).unwrap();
@@ -133,14 +141,14 @@ fn removal_hides_shared_input_from_one_task_only() {
     let changes = fixture.workspace.scan();
     assert_eq!((&changes.writes[..], &changes.invalidated_inputs[..]), (&[][..], &shared_inputs[..1]));
     assert!(fixture.workspace.reset(&changes));
-    fixture.workspace.sync_shared_inputs(&shared_inputs, &[]).unwrap();
+    fixture.workspace.sync_shared_inputs(&shared_inputs, &[], &[]).unwrap();
     assert_eq!(fixture.snapshot(), original_snapshot);
 }
 
 #[test]
 fn scan_detects_write_in_same_clock_tick_as_copy() {
     let mut fixture = WorkspaceFixture::new();
-    fixture.workspace.sync_shared_inputs(&fixture.entries(&PROJECT_FILES), &[]).unwrap();
+    fixture.workspace.sync_shared_inputs(&fixture.entries(&PROJECT_FILES), &[], &[]).unwrap();
     fixture.workspace.start_tracking(&fixture.temp_dir.path().join("marker")).unwrap();
     fixture.run_shell("printf Z > a.py");
     // Simulate a coarse clock, with which the write would not have changed the stamp.

@@ -9,7 +9,8 @@ use std::time::{Duration, Instant};
 use titan_fs::as_path;
 use titan_proto::message::RetainedFiles;
 
-use super::{DirectoryUser, TaskDirectory, UnsentFiles, add_inputs, required_dirs};
+use super::populate::{add_inputs, required_dirs};
+use super::{DirectoryUser, TaskDirectory, UnsentFiles};
 use crate::attempt_events::AttemptReporter;
 use crate::files::pool::total_bytes;
 use crate::files::retained::Retention;
@@ -150,6 +151,7 @@ impl TaskDirectory {
             self.has_incomplete_inputs = true;
             return false;
         }
+        self.read_only = Arc::clone(&inputs.read_only);
         self.attempt_key = attempt.key();
         self.reporter = attempt.reporter.clone();
         self.permit = self.is_pooled.then(|| self.host.workspace_pool.acquire_without_waiting());

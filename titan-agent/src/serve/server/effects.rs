@@ -134,9 +134,17 @@ impl AgentServer {
         let scratch_dirs =
             [&*self.scratch.primary_dir].into_iter().chain(self.scratch.fallback_dir()).map(Path::to_owned).collect();
         let progress = std::sync::Arc::clone(&self.transfer_reporter.inputs);
+        let spare_dirs = Arc::clone(&self.scratch.spare_dirs);
         let evictor = Arc::clone(&self.scratch.evictor);
-        let fetcher =
-            files::spawn_fetch_thread(config.host.clone(), max_cache_bytes, scratch_dirs, evictor, progress, notify);
+        let fetcher = files::spawn_fetch_thread(
+            config.host.clone(),
+            max_cache_bytes,
+            scratch_dirs,
+            evictor,
+            spare_dirs,
+            progress,
+            notify,
+        );
         self.fetcher = Some(fetcher.map_err(ServeError::ThreadSpawn)?);
         match &mut self.executors {
             // A new manager has taken over. Keep the executors, which still run the previous manager's attempts.

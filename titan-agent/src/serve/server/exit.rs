@@ -169,7 +169,7 @@ impl AgentServer {
             AttemptEvent::Started => self.record(AgentEvent::AttemptStarted { attempt }),
             AttemptEvent::Notice(message) => self.record(AgentEvent::Notice { attempt, message }),
             AttemptEvent::Finished(completion) => self.record(AgentEvent::AttemptFinished { attempt, completion }),
-            AttemptEvent::ReplicaReady(_) | AttemptEvent::ServiceLog(..) => {}
+            AttemptEvent::Progress | AttemptEvent::ReplicaReady(_) | AttemptEvent::ServiceLog(..) => {}
         }
         true
     }

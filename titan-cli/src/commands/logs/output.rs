@@ -204,7 +204,10 @@ impl AttemptPrinter {
                 let stream_index = match channel {
                     CaptureChannel::Stdout => 0,
                     CaptureChannel::Stderr => 1,
-                    CaptureChannel::Entry | CaptureChannel::Content | CaptureChannel::Kept => return,
+                    CaptureChannel::Entry
+                    | CaptureChannel::Content
+                    | CaptureChannel::Kept
+                    | CaptureChannel::ContentFile => return,
                 };
                 let printed_bytes = &mut self.printed_bytes[stream_index];
                 let new_bytes = &bytes[(*printed_bytes - read_bytes[stream_index]).min(bytes.len())..];

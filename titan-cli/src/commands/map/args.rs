@@ -229,6 +229,9 @@ pub(crate) struct FileOptions {
     /// as PATH. In the command, an absolute path of such a file names the task's copy
     #[arg(short = 'i', long = "input", aliases = ["transferfile", "tf"], value_name = "PATTERN")]
     pub(crate) inputs: Vec<OsString>,
+    /// Like --input, for files that no task changes. Tasks get symlinks: to one copy per host, or locally to the original
+    #[arg(long, value_name = "PATTERN")]
+    pub(crate) read_only: Vec<OsString>,
     /// File, directory or glob to download from each completed task; a missing output fails the task
     #[arg(short = 'o', long = "output", alias = "return", value_name = "PATTERN")]
     pub(crate) outputs: Vec<OsString>,

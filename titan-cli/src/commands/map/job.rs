@@ -16,7 +16,9 @@ use titan_manager::ResourceRequest;
 use titan_spec::batch::builder::{JobError, JobErrorKind, JobOption};
 use titan_spec::batch::env_vars::{EnvArgument, EnvVar};
 use titan_spec::batch::persistent::PersistentError;
-use titan_spec::batch::{Batch, InputSpec, Job, JobBuilder, LimitTemplates, PathTemplate, RunSpec, StdinSpec, Workdir};
+use titan_spec::batch::{
+    Batch, InputSpec, Job, JobBuilder, LimitTemplates, PathTemplate, ReadOnlyInputs, RunSpec, StdinSpec, Workdir,
+};
 use titan_spec::batch::{JobOrigin, Limits, PackageEnvironment, ScriptRules, VenvSource};
 use titan_spec::glob::ExcludePattern;
 use titan_spec::paths::{DeclaredInput, InputKind, PathError};
@@ -43,7 +45,8 @@ pub(crate) fn build(
     // `--trc PATTERN` is shorthand for `-i {} -o PATTERN`.
     let trc_input = (!files.trc.is_empty()).then(|| OsStr::from_bytes(scope.syntax.default_placeholder).to_owned());
     let to_path = |text: &OsString| to_template(text).map(PathTemplate::from);
-    let inputs = files.inputs.iter().chain(&trc_input).map(|text| to_path(text).map(InputSpec::Path));
+    let to_input = |text: &OsString| to_path(text).map(InputSpec::Path);
+    let inputs = files.inputs.iter().chain(&files.read_only).chain(&trc_input).map(to_input);
     let exclude_patterns = files
         .exclude
         .iter()
@@ -75,6 +78,10 @@ pub(crate) fn build(
             Some(stdin) => StdinSpec::File(to_template(stdin)?),
         },
         inputs: inputs.collect::<Result<_, _>>()?,
+        read_only: ReadOnlyInputs {
+            paths: files.read_only.iter().map(to_input).collect::<Result<_, _>>()?,
+            ..ReadOnlyInputs::default()
+        },
         outputs: files.outputs.iter().chain(&files.trc).map(to_path).collect::<Result<_, _>>()?,
         env: env.iter().map(|argument| parse_env_value(argument, scope)).collect::<Result<_, _>>()?,
         setup: process.setup.as_ref().map(|setup| setup.as_bytes().to_vec()),
@@ -139,6 +146,11 @@ fn split_sizes(text: &str) -> impl Iterator<Item = &str> {
 fn convert_job_error(JobError { option, kind }: &JobError, MapArgs { files, process, .. }: &MapArgs) -> CliError {
     let derived_flag = format!("--{}", option.key().replace('_', "-"));
     let (flag, flag_value) = match *option {
+        JobOption::Input(index)
+            if (files.inputs.len()..files.inputs.len() + files.read_only.len()).contains(&index) =>
+        {
+            ("--read-only", files.read_only.get(index - files.inputs.len()))
+        }
         JobOption::Input(index) => ("--input", files.inputs.get(index)),
         JobOption::Output(index) if index < files.outputs.len() => ("--output", files.outputs.get(index)),
         JobOption::Output(index) => ("--trc", files.trc.get(index - files.outputs.len())),

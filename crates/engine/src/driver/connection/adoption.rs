@@ -5,7 +5,6 @@ use titan_project::files::check::OutputCheck;
 use titan_proto::frame::WireItem;
 use titan_proto::id::{AttemptId, TaskId};
 use titan_proto::message::{HeldAttempt, HeldAttemptState, MAX_HELD_ATTEMPTS, ToAgent, ToManager};
-use titan_store::spool::Spool;
 use tokio::io::{AsyncRead, AsyncReadExt};
 
 use super::{AgentConnection, DisconnectReason, READ_BUFFER_BYTES, protocol_violation, transferred_byte_count};
@@ -33,7 +32,6 @@ impl AgentConnection {
     /// that the agent holds.
     pub(crate) async fn read_held_attempts(
         &mut self,
-        spool: &Spool,
         reader: &mut (dyn AsyncRead + Send + Unpin),
     ) -> Result<Vec<HeldAttempt>, DisconnectReason> {
         let mut held_attempts = loop {
@@ -67,7 +65,7 @@ impl AgentConnection {
         for HeldAttempt { attempt, state, first_offset, .. } in &mut held_attempts {
             // The agent can resend only from `first_offset`, so the result has a gap if fewer bytes are stored.
             let stored_bytes =
-                Some(spool.attempt_result_bytes(*attempt)).filter(|stored_bytes| stored_bytes >= first_offset);
+                Some(self.result_writer.prepare_adoption(*attempt)).filter(|stored_bytes| stored_bytes >= first_offset);
             self.stored_result_bytes.insert(*attempt, stored_bytes);
             // A running attempt with an unrecoverable result will be cancelled, so report it as stopping. A finished
             // attempt keeps its state, because its complete result may already be stored under its task.

@@ -34,7 +34,12 @@ fn new_connection(
         worker_session: WorkerSession::new(Session::new(clock.now(), HEARTBEAT_INTERVAL)),
         decoder: FrameDecoder::default(),
         has_undecoded_frames: false,
-        result_writer: ResultWriter::new(spool_writer, BatchJournal::disabled(), Checkpoints::new(directory)),
+        result_writer: ResultWriter::new(
+            spool_writer,
+            BatchJournal::disabled(),
+            Checkpoints::new(directory),
+            crate::driver::result_writer::ContentFileSource::Stream,
+        ),
         host_setup: None,
         offered_files: OfferedFiles::default(),
         shared_uploads: SharedUploads::default(),

@@ -177,11 +177,14 @@ impl RecoveredState {
                 }
             };
             let summary = summary.filter(|summary| summary.size_bytes > 0);
+            let is_uncommitted = matches!(recovered.state, RecoveredTaskState::Committing(_))
+                && !self.committed_files.contains_key(task);
             summary.map(|summary| RecoveredResult {
                 task: *task,
                 summary,
                 is_synced: recovered.is_synced,
                 is_kernel_result,
+                is_uncommitted,
             })
         };
         self.tasks.iter().filter_map(required_result).collect()

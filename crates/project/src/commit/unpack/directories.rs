@@ -3,10 +3,9 @@
 use std::fs::{self, File, Permissions};
 use std::io;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use titan_config::paths::resolve_path;
-use titan_fs::sync::sync_parent_dirs;
 use titan_fs::{error_with_path, parent_dir};
 use titan_manager::journal::CommittedContent;
 use titan_proto::files::{LocalPath, outside, time_from_unix_nanos};
@@ -47,8 +46,11 @@ impl ResultUnpacker<'_> {
                 Ok(EntryDestination::Blocked(reason))
             }
         };
-        let mut directory = PathBuf::new();
-        for component in if content.is_directory() { &resolved_path } else { parent_dir(&resolved_path) } {
+        let needed_dir = if content.is_directory() { &resolved_path } else { parent_dir(&resolved_path) };
+        // One call usually shows that the declared part exists.
+        let declared_dir = needed_dir.ancestors().find(|dir| declared_path.starts_with(dir)).filter(|dir| dir.is_dir());
+        let mut directory = declared_dir.map(Path::to_owned).unwrap_or_default();
+        for component in needed_dir.iter().skip(directory.iter().count()) {
             directory.push(component);
             let read_metadata =
                 if declared_path.starts_with(&directory) { Path::metadata } else { Path::symlink_metadata };
@@ -179,6 +181,6 @@ impl ResultUnpacker<'_> {
                 result => result.map_err(|error| error_with_path(entry.local_path.as_path(), &error))?,
             }
         }
-        sync_parent_dirs(&self.created_directories)
+        Ok(())
     }
 }

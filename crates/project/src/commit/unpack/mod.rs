@@ -9,16 +9,17 @@
 //! A task's *successors* are the tasks that depend on it. A *caveat* is a warning for the user that a path may differ
 //! from what running the task locally would have produced.
 //!
-//! [`directories`] creates the parent directories of the outputs, [`attributes`] decides their modes, and
-//! [`change_set`] builds the result.
+//! [`directories`] creates the parent directories of the outputs, [`attributes`] decides their modes, [`content`] writes
+//! the files, and [`change_set`] builds the result.
 
 mod attributes;
 mod change_set;
+mod content;
 mod directories;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::{self, File, OpenOptions, Permissions};
-use std::io::{self, BufWriter, Read, Write};
+use std::fs::{self, OpenOptions, Permissions};
+use std::io::{self, Read};
 use std::os::unix::fs::{OpenOptionsExt, PermissionsExt, symlink};
 use std::path::PathBuf;
 
@@ -26,13 +27,12 @@ use titan_blobs::database::{database_of_log, is_database};
 use titan_config::paths::resolve_path;
 use titan_fs::{UMASK, error_with_path};
 use titan_manager::journal::{CommittedContent, FileAttributes, OutputNoteKind};
-use titan_proto::capture::CaptureChannel;
+use titan_proto::capture::{CaptureChannel, ContentFile};
 use titan_proto::files::{
     BlobId, ContentSource, FileEntry, FileEntryDecoder, FileEntryKind, LocalPath, UNCHANGED_DIR_FLAG,
     time_from_unix_nanos,
 };
-use titan_proto::hash::BlobHasher;
-use titan_proto::id::TaskId;
+use titan_proto::id::{AttemptId, TaskId};
 use titan_spec::paths::{DeclaredOutput, path_from_bytes};
 use titan_store::hash::symlink_content;
 use titan_store::spool::for_each_record;
@@ -41,9 +41,12 @@ use super::modes::{ModeChange, PERMISSION_BITS};
 use super::{ChangeSet, Committer, OutputDeclaration, TaskInputVersion};
 use crate::files::TaskFiles;
 use crate::files::companions::is_log_of_output;
+use crate::files::contents::WrittenFile;
 use crate::files::listing::mtime_ns;
+pub(super) use content::ContentTransfer;
+use content::OutputFile;
 
-const READ_BUFFER_BYTES: usize = 256 << 10;
+const READ_BUFFER_BYTES: usize = 64 << 10;
 
 /// Unpacks the result of one task.
 pub(super) struct ResultUnpacker<'a> {
@@ -51,12 +54,15 @@ pub(super) struct ResultUnpacker<'a> {
     task: TaskId,
     task_files: &'a TaskFiles,
     unpacked_entries: Vec<UnpackedEntry>,
-    /// The writer and hasher of the file whose content is being unpacked.
-    current_file: Option<(BufWriter<File>, BlobHasher)>,
+    content_transfer: ContentTransfer,
+    /// The attempt whose content files the result refers to, if any.
+    pub(super) content_owner: Option<AttemptId>,
+    /// The file whose content is being unpacked.
+    current_file: Option<OutputFile>,
     /// The inputs that the task changed or deleted, by local path, each with its [`local_prefix_len`] and the version
     /// that the task received.
     changed_inputs: BTreeMap<LocalPath, (u32, TaskInputVersion)>,
-    created_directories: BTreeSet<PathBuf>,
+    pub(super) created_directories: BTreeSet<PathBuf>,
     /// The original modification time of each existing directory that the task did not change, by local path. The times
     /// are restored at the end, because moving files into a directory updates its time.
     unchanged_dir_mtimes: BTreeMap<LocalPath, i64>,
@@ -98,12 +104,19 @@ enum EntryDestination {
 }
 
 impl<'a> ResultUnpacker<'a> {
-    pub(super) fn new(committer: &'a Committer, task: TaskId, task_files: &'a TaskFiles) -> Self {
+    pub(super) fn new(
+        committer: &'a Committer,
+        task: TaskId,
+        task_files: &'a TaskFiles,
+        content_transfer: ContentTransfer,
+    ) -> Self {
         Self {
             committer,
             task,
             task_files,
             unpacked_entries: Vec::new(),
+            content_transfer,
+            content_owner: None,
             current_file: None,
             changed_inputs: BTreeMap::new(),
             created_directories: BTreeSet::new(),
@@ -119,10 +132,20 @@ impl<'a> ResultUnpacker<'a> {
         let mut decoder = FileEntryDecoder::default();
         for_each_record(result, READ_BUFFER_BYTES, |channel, payload| {
             match (channel, &mut self.current_file, self.unpacked_entries.last()) {
-                (CaptureChannel::Content, Some((file, hasher)), Some(last_entry)) => {
-                    hasher.update(payload);
-                    file.write_all(payload)
+                (CaptureChannel::Content, Some(file), Some(last_entry)) => {
+                    file.append(payload).map_err(|error| error_with_path(last_entry.local_path.as_path(), &error))?;
+                }
+                (CaptureChannel::ContentFile, file, last_entry) => {
+                    let content = ContentFile::decode(payload).map_err(io::Error::other)?;
+                    self.content_owner = Some(content.attempt);
+                    if let (Some(file), Some(last_entry)) = (file, last_entry) {
+                        file.fill_from(
+                            &self.committer.spool.content_path(&content),
+                            content.blob,
+                            self.content_transfer,
+                        )
                         .map_err(|error| error_with_path(last_entry.local_path.as_path(), &error))?;
+                    }
                 }
                 (CaptureChannel::Entry, ..) => {
                     for sent_entry in &decoder.push(payload).map_err(io::Error::other)? {
@@ -357,7 +380,7 @@ impl<'a> ResultUnpacker<'a> {
                 if self.committer.project.is_on_host() && mode & *UMASK != 0 {
                     file.set_permissions(Permissions::from_mode(mode))?;
                 }
-                self.current_file = Some((BufWriter::new(file), BlobHasher::default()));
+                self.current_file = Some(OutputFile::new(file, temp_path.clone()));
             }
         }
         Ok(Some(temp_path))
@@ -365,12 +388,14 @@ impl<'a> ResultUnpacker<'a> {
 
     /// Flushes the file that is being unpacked, if any, and records its hash.
     fn finish_current_file(&mut self) -> io::Result<()> {
-        let (Some((mut file, hasher)), Some(last_entry)) = (self.current_file.take(), self.unpacked_entries.last_mut())
-        else {
+        let (Some(file), Some(last_entry)) = (self.current_file.take(), self.unpacked_entries.last_mut()) else {
             return Ok(());
         };
+        let hash = file
+            .finish(time_from_unix_nanos(last_entry.attributes.mtime_ns))
+            .map_err(|error| error_with_path(last_entry.local_path.as_path(), &error))?;
         if let CommittedContent::File(blob) | CommittedContent::UnchangedInput(blob) = &mut last_entry.content {
-            *blob = hasher.finish();
+            *blob = hash;
         }
         // The host reports a file as written even if the task only hard-linked it or ran a no-op `chmod`. So an
         // undeclared file counts as unchanged if it has the content, mode and modification time of the input. A
@@ -387,9 +412,22 @@ impl<'a> ResultUnpacker<'a> {
                 last_entry.content = CommittedContent::UnchangedInput(blob);
             }
         }
-        file.flush()
-            .and_then(|()| file.get_ref().set_modified(time_from_unix_nanos(last_entry.attributes.mtime_ns)))
-            .map_err(|error| error_with_path(last_entry.local_path.as_path(), &error))
+        Ok(())
+    }
+
+    /// Describes the staged files that came with a hash. Must be called before they are renamed.
+    pub(super) fn written_files(&self) -> Vec<WrittenFile> {
+        let describe = |entry: &UnpackedEntry| match (&entry.temp_path, &entry.destination, entry.content) {
+            (Some(temp_path), EntryDestination::Local(destination), CommittedContent::File(blob)) => {
+                WrittenFile::observe(temp_path, destination, blob)
+            }
+            _ => None,
+        };
+        if self.content_owner.is_none() {
+            Vec::new()
+        } else {
+            self.unpacked_entries.iter().filter_map(describe).collect()
+        }
     }
 
     /// Removes the temporary files, and any newly created directories that are empty.
