@@ -11,6 +11,7 @@
 //! - `--baseline=PATH`: absolute path of the build that `regression` compares with.
 
 mod bench_command;
+mod declared_files;
 mod distance;
 mod executor;
 mod growth;
@@ -35,9 +36,9 @@ use titan_bench::{format_table, measure_seconds};
 type Section = (&'static str, &'static str, fn(&mut Suite<'_>) -> io::Result<()>);
 
 /// Number of the first [`SECTIONS`] that make up docs/benchmarks.md.
-const PAGE_SECTION_COUNT: usize = 13;
+const PAGE_SECTION_COUNT: usize = 14;
 
-const SECTIONS: [Section; 19] = [
+const SECTIONS: [Section; 20] = [
     ("tasks", "Tasks", bench_command::measure_tasks),
     ("executor", "Python executor", executor::measure),
     ("laptop", "A laptop's link", uplink::compare_with_peers),
@@ -48,6 +49,7 @@ const SECTIONS: [Section; 19] = [
     ("detach", "Detached batches", workloads::measure_detach),
     ("ssh", "SSH", bench_command::measure_ssh),
     ("files", "Files", workloads::measure_files),
+    ("declared", "Declared files", declared_files::measure),
     ("rendering", "Rendering", bench_command::measure_rendering),
     ("inspection", "Inspecting a batch", inspection::measure),
     ("scalability", "Scalability", workloads::measure_scalability),
