@@ -200,7 +200,7 @@ pub struct CommandTask {
     pub read_only_inputs: ReadOnlySelection,
 }
 
-/// Says which files in a task directory are read-only inputs.
+/// Selects the read-only inputs among the files in a task directory.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReadOnlySelection {
     /// The inputs that are declared read-only.
