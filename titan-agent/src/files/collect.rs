@@ -12,7 +12,7 @@ use titan_proto::failure::{FailureKind, FailureReason};
 use titan_proto::files::{OutputPattern, has_glob, outside, parent_dirs, unescape_glob};
 
 use super::materialize::is_within;
-use super::read_only::Violation;
+use super::read_only::ChangedPart;
 
 /// The reason why an output cannot be sent.
 #[derive(Debug, thiserror::Error)]
@@ -36,9 +36,9 @@ pub(crate) enum OutputError {
     EscapingDirectory { directory: PathBuf },
     #[error(
         "read-only input {path} was changed while the task ran: {}; if tasks must change it, do not declare it read-only",
-        violation.describe()
+        part.describe()
     )]
-    ChangedReadOnlyInput { path: PathBuf, violation: Violation },
+    ChangedReadOnlyInput { path: PathBuf, part: ChangedPart },
     #[error("skipped output {path}: {source}")]
     Skipped { path: PathBuf, source: ArchiveEntryError },
     /// The message of the inner error starts with the path.

@@ -43,20 +43,20 @@ struct ReadOnlyInput {
     copy: Option<Arc<SharedCopy>>,
 }
 
-/// How a task has violated the declaration of a read-only input.
+/// The part of a read-only input that has changed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Violation {
-    ChangedOriginal,
-    ChangedCopy,
-    ChangedSymlink,
+pub(crate) enum ChangedPart {
+    Original,
+    SharedCopy,
+    Symlink,
 }
 
-impl Violation {
+impl ChangedPart {
     pub(crate) fn describe(self) -> &'static str {
         match self {
-            Self::ChangedOriginal => "the content or metadata of your own file has changed",
-            Self::ChangedCopy => "the content or metadata of the host's copy has changed",
-            Self::ChangedSymlink => "the task has replaced, moved or linked the symlink to it",
+            Self::Original => "the content or metadata of your own file has changed",
+            Self::SharedCopy => "the content or metadata of the host's copy has changed",
+            Self::Symlink => "the task has replaced, moved or linked the symlink to it",
         }
     }
 }
@@ -72,14 +72,14 @@ impl ReadOnlyInputs {
     }
 
     /// Returns an input whose target has changed, or whose symlink is among the `invalidated_inputs`.
-    pub(crate) fn find_changed(&self, invalidated_inputs: &[FileEntry]) -> Option<(&[u8], Violation)> {
+    pub(crate) fn find_changed(&self, invalidated_inputs: &[FileEntry]) -> Option<(&[u8], ChangedPart)> {
         if let Some(input) = self.inputs.iter().find(|input| !has_stamp(&input.target, input.stamp)) {
-            let violation = if input.copy.is_some() { Violation::ChangedCopy } else { Violation::ChangedOriginal };
-            return Some((&input.task_path, violation));
+            let part = if input.copy.is_some() { ChangedPart::SharedCopy } else { ChangedPart::Original };
+            return Some((&input.task_path, part));
         }
         let invalidated_paths: HashSet<&[u8]> = invalidated_inputs.iter().map(|input| &input.path[..]).collect();
         let input = self.inputs.iter().find(|input| invalidated_paths.contains(&input.task_path[..]))?;
-        Some((&input.task_path, Violation::ChangedSymlink))
+        Some((&input.task_path, ChangedPart::Symlink))
     }
 
     /// Turns those `outputs` into files that are copies of an input's symlink, such as `cp -r` makes.

@@ -230,8 +230,8 @@ impl TaskDirectory {
         let changes = self.changes.get_or_insert_with(|| self.workspace.scan());
         let outputs = changes.writes.iter_mut().filter(|file| outputs.iter().any(|output| output.covers(&file.path)));
         self.read_only.resolve_copied_symlinks(&self.workspace.path, outputs)?;
-        let Some((path, violation)) = self.read_only.find_changed(&changes.invalidated_inputs) else { return Ok(()) };
-        Err(OutputError::ChangedReadOnlyInput { path: as_path(&outside::to_local_path(path)).to_owned(), violation })
+        let Some((path, part)) = self.read_only.find_changed(&changes.invalidated_inputs) else { return Ok(()) };
+        Err(OutputError::ChangedReadOnlyInput { path: as_path(&outside::to_local_path(path)).to_owned(), part })
     }
 
     /// Removes the directory or returns it to the pool, after moving the files to retain into the host cache. Fails if
