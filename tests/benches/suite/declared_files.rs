@@ -68,8 +68,12 @@ fn compare(suite: &mut Suite<'_>, comparison: &Comparison) -> io::Result<()> {
     // Titan syncs each output, so the other tools must do that at least at their end.
     let baselines = comparison.baselines.iter().map(|(_, script)| format!("mkdir out; {script}; sync -f ."));
     let scripts: Vec<String> = [on("--local"), on("--cluster c.toml")].into_iter().chain(baselines).collect();
-    let runs =
-        suite.repeat(|| scripts.iter().map(|script| env.measure(CLEAN, script)).collect::<io::Result<Vec<_>>>())?;
+    let measure = |script: &String| {
+        // An agent removes its files after `titan` has exited.
+        env.wait_for_cleanup();
+        env.measure(CLEAN, script)
+    };
+    let runs = suite.repeat(|| scripts.iter().map(measure).collect::<io::Result<Vec<_>>>())?;
     let pairs =
         |titan: usize, baseline: usize| runs.iter().map(|run| (run[titan], run[2 + baseline])).collect::<Vec<_>>();
     for (index, (tool, _)) in comparison.baselines.iter().enumerate() {
