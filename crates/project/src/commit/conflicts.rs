@@ -52,7 +52,7 @@ pub(super) enum CommitDecision {
     /// Either the task did not change the file and the destination may be newer, or the destination already has the
     /// same content and a program is using it.
     Discard,
-    /// Save the staged file under another name, because of a conflict. [`OutputNoteKind::Renamed`] describes the
+    /// Save the staged file under another name, because of a conflict. `OutputNoteKind::Renamed` describes the
     /// fields.
     SaveUnderOtherName { saved_as: LocalPath, conflicting_path: LocalPath, other_task: Option<TaskId> },
 }
